@@ -8,6 +8,7 @@ pub(crate) mod background;
 pub(crate) mod data_files;
 pub mod files;
 pub(crate) mod io_fault;
+#[cfg(feature = "server")]
 pub(crate) mod memory;
 pub(crate) mod page_cache;
 pub(crate) mod reload;
@@ -258,9 +259,6 @@ pub(crate) fn blocking<T: Send + 'static>(
 fn unboxed<T: 'static>(done: Box<dyn Any + Send>) -> T {
     *done.downcast().expect("the task has stored its result")
 }
-
-#[doc(hidden)]
-pub use crate::compat::names::host::*;
 
 #[cfg(test)]
 mod tests {

@@ -5,7 +5,7 @@
 //! | [`client`] | the asynchronous client of a cluster |
 //! | [`types`] | keys, key ranges, revisions and ids |
 //! | [`wire`] | the requests, responses and error codes of the HTTP API |
-//! | [`server`] | a member of a cluster, embedded in your process |
+//! | `server` | a member of a cluster, embedded in your process; needs the default feature `server` |
 //!
 //! This example writes a key, reads it, and updates it with a compare-and-set:
 //!
@@ -29,73 +29,76 @@
 //! # Ok(())
 //! # }
 //! ```
-//!
-//! All other modules are internal. They are public only for the `quorate` program and its tests. To read their
-//! documentation, run `RUSTDOCFLAGS="--cfg quorate_internal_docs" cargo doc --document-private-items`.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods))]
-#![allow(unexpected_cfgs, reason = "`quorate_internal_docs` is passed only to rustdoc")]
+#![cfg_attr(
+    not(feature = "server"),
+    allow(dead_code, unused_imports, unreachable_pub, reason = "the client shares some modules with the server")
+)]
 
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod api;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod audit;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod backup;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod cli;
+#[cfg(feature = "server")]
+mod api;
+#[cfg(feature = "server")]
+mod audit;
+#[cfg(feature = "server")]
+mod backup;
+#[cfg(feature = "server")]
+mod cli;
 pub mod client;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod clock;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod codec;
-mod compat;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod config;
+mod clock;
+mod codec;
+#[cfg(feature = "server")]
+mod config;
+#[cfg(feature = "server")]
 mod console;
+#[cfg(feature = "server")]
 mod diagnosis;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod encryption;
+#[cfg(feature = "server")]
+mod encryption;
+#[cfg(feature = "server")]
 mod etcd;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod etcd_proto;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod host;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod latest_value;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod listener;
+#[cfg(feature = "server")]
+mod etcd_proto;
+mod host;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub mod internals;
+#[cfg(feature = "server")]
+mod latest_value;
+#[cfg(feature = "server")]
+mod listener;
+#[cfg(feature = "server")]
 mod migrate;
 mod net;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod node;
+#[cfg(feature = "server")]
+mod node;
+#[cfg(feature = "server")]
 mod process;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod raft;
+#[cfg(feature = "server")]
+mod raft;
 mod rate_limit;
+#[cfg(feature = "server")]
 mod recovery;
+#[cfg(feature = "server")]
 mod replica;
+#[cfg(feature = "server")]
 pub mod server;
+#[cfg(feature = "server")]
 mod service;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod state;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod storage;
+#[cfg(feature = "server")]
+mod state;
+#[cfg(feature = "server")]
+mod storage;
+#[cfg(feature = "server")]
 mod sync;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod telemetry;
+#[cfg(feature = "server")]
+mod telemetry;
 #[cfg(test)]
 mod test_support;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod tls;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod transport;
+mod tls;
+#[cfg(feature = "server")]
+mod transport;
 pub mod types;
 pub mod wire;
-#[cfg_attr(not(quorate_internal_docs), doc(hidden))]
-pub mod workload;
-
-#[doc(hidden)]
-pub use crate::compat::names::root::*;
-#[doc(hidden)]
-pub use sync::{keep_feeds, keep_mirrors};
+#[cfg(feature = "server")]
+mod workload;

@@ -41,9 +41,6 @@ pub use settings::TlsFiles;
 pub(crate) use settings::{PeerIdentity, TlsSettings, TlsVersion};
 pub use stream::Stream;
 
-#[doc(hidden)]
-pub use crate::compat::names::tls::*;
-
 /// The error message if [`has_roots`] is false.
 pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \
                             ca-certificates), or set SSL_CERT_FILE to a CA bundle";

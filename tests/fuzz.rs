@@ -10,18 +10,18 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::api::model::{SyncDeclaration, WatchMessage};
-use quorate::backup::manifest::Manifest;
-use quorate::backup::proof::StoredReport;
-use quorate::backup::schedule::Schedule;
-use quorate::backup::seal::{Identities, OpenReader, Recipients, SealWriter};
-use quorate::backup::segment::SegmentReader;
-use quorate::backup::{address, credentials, layout};
-use quorate::config;
-use quorate::encryption::MasterKeys;
-use quorate::state::{Batch, snapshot};
+use quorate::internals::backup::manifest::Manifest;
+use quorate::internals::backup::report::StoredReport;
+use quorate::internals::backup::schedule::Schedule;
+use quorate::internals::backup::seal::{Identities, OpenReader, Recipients, SealWriter};
+use quorate::internals::backup::segment::SegmentReader;
+use quorate::internals::backup::{address, credentials, layout};
+use quorate::internals::config;
+use quorate::internals::encryption::MasterKeys;
+use quorate::internals::state::{Batch, snapshot};
+use quorate::internals::workload::history;
 use quorate::types::{ClusterId, Sink};
-use quorate::workload::history;
+use quorate::wire::{SyncDeclaration, WatchMessage};
 
 use crate::support;
 
@@ -77,7 +77,6 @@ fn fuzzed_objects_of_archives_are_read_or_refused() {
 }
 
 #[apply(concurrent_test!)]
-#[allow(deprecated, reason = "the only public way to the parser of settings")]
 fn fuzzed_settings_are_resolved_or_refused() {
     let node = "name = 'n1'\ndata_dir = 'none'\n";
     let more = [
@@ -86,8 +85,8 @@ fn fuzzed_settings_are_resolved_or_refused() {
         "[[backup]]\nname = 'main'\nurl = 'file:///none'\nflush_interval = '1s'\ndrill = '0 3 * * 1'",
     ];
     fuzzer::run(more.map(|more| format!("{node}{more}")), |bytes| {
-        let Ok(text) = quorate::codec::text::read(bytes) else { return false };
-        config::Settings::from_toml(&text, Path::new("quorate.toml")).and_then(config::ServeConfig::resolve).is_ok()
+        let Ok(text) = quorate::internals::codec::text::read(bytes) else { return false };
+        quorate::internals::harness::resolve_settings(&text, Path::new("quorate.toml")).is_ok()
     });
 }
 
@@ -111,7 +110,7 @@ fn fuzzed_addresses_names_and_declarations_are_read_or_refused() {
         address::parse(&text).is_ok()
             | text.parse::<Sink>().is_ok()
             | text.parse::<Schedule>().is_ok()
-            | text.parse::<config::Kept>().is_ok()
+            | text.parse::<config::HistoryRetention>().is_ok()
             | text.parse::<config::BaseUrl>().is_ok()
             | layout.log_range(&text).is_some()
             | layout.manifest_seq(&text).is_some()

@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 
 use crate::http::{Headers, Http, Refused, header, problem_of, refused};
-use quorate::api::model::{
+use quorate::internals::api::router;
+use quorate::internals::harness;
+use quorate::server::EtcdConfig;
+use quorate::wire::{
     ClusterReply, Code, DeleteReply, LeaderReply, MemberChangeReply, NodeRole, OutcomeKind, Problem, PutReply, Record,
     StatusReply, TxnOpReply, ViewSource,
 };
-use quorate::api::{ApiMetrics, router};
-use quorate::server::{EtcdConfig, simulated_api};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -746,10 +747,10 @@ async fn a_member_that_lost_its_leader_reports_not_ready_and_no_leader() {
     for other in [(leader + 2) % 3, leader] {
         cluster.stop(other).await;
     }
-    let deadline = quorate::clock::now() + support::PATIENCE;
+    let deadline = quorate::internals::clock::now() + support::PATIENCE;
     let status = loop {
         let status: StatusReply = http.get("/v1/status").await.json().await.unwrap();
-        if !status.ready || quorate::clock::now() > deadline {
+        if !status.ready || quorate::internals::clock::now() > deadline {
             break status;
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -878,9 +879,9 @@ async fn members_are_changed_through_any_node_and_invalid_changes_are_explained(
     cluster.stop(down).await;
     let dry_run = path(up as u64 + 1) + "?dry_run=true";
     let lost = refused("DELETE", &dry_run, 409, "would_lose_quorum");
-    let deadline = quorate::clock::now() + support::PATIENCE;
+    let deadline = quorate::internals::clock::now() + support::PATIENCE;
     while https[leader].send("DELETE", lost.path, &[], "").await.status() == 200 {
-        assert!(quorate::clock::now() < deadline, "the leader does not notice the stopped member");
+        assert!(quorate::internals::clock::now() < deadline, "the leader does not notice the stopped member");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
     let reported = https[leader].refused(&lost).await;
@@ -904,10 +905,10 @@ async fn a_leader_without_a_quorum_steps_down() {
     for other in (0..3).filter(|other| *other != leader) {
         cluster.stop(other).await;
     }
-    let deadline = quorate::clock::now() + support::PATIENCE;
+    let deadline = quorate::internals::clock::now() + support::PATIENCE;
     let status = loop {
         let status: StatusReply = http.get("/v1/status").await.json().await.unwrap();
-        if !status.ready || quorate::clock::now() > deadline {
+        if !status.ready || quorate::internals::clock::now() > deadline {
             break status;
         }
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -918,7 +919,7 @@ async fn a_leader_without_a_quorum_steps_down() {
     assert_eq!((reported.view, reported.leader), (ViewSource::Local, None));
     // Requests fail at once, however long their timeout.
     let patient = &[("quorate-timeout", "50s")];
-    let began = quorate::clock::now();
+    let began = quorate::internals::clock::now();
     let write = Refused { headers: patient, ..refused("PUT", "/v1/kv/k", 503, "no_quorum") };
     assert_eq!(http.refused(&write).await.outcome, OutcomeKind::NotApplied);
     http.refused(&Refused { headers: patient, ..refused("GET", "/v1/kv/k", 503, "no_quorum") }).await;
@@ -1008,7 +1009,7 @@ async fn without_a_quorum_requests_fail_within_their_deadline_and_state_their_ou
         cluster.stop(other).await;
     }
     let quick = &[("quorate-timeout", "1500ms")];
-    let began = quorate::clock::now();
+    let began = quorate::internals::clock::now();
     let response = http.send("GET", "/v1/kv/k", quick, "").await;
     let code = response.json::<Problem>().await.unwrap().code;
     assert!(matches!(code, Code::NoQuorum | Code::NoLeader), "{code}");
@@ -1231,8 +1232,7 @@ async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
 #[apply(current_thread_test!)]
 async fn a_panic_in_a_handler_fails_only_its_request() {
     let node = support::single_node().await;
-    let metrics = ApiMetrics::register(&mut Default::default());
-    let router = router(simulated_api(node.node.clone(), EtcdConfig::default(), metrics));
+    let router = router(harness::api(node.node.clone(), EtcdConfig::default(), None));
     let put = async |body| {
         let request = axum::http::Request::put("/v1/kv/a").header("host", "localhost").body(body).unwrap();
         let Ok(response) = router.clone().oneshot(request).await;

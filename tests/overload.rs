@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use quorate::api::model::{OutcomeKind, Problem};
-use quorate::raft::Timers;
-use quorate::state::{Principal, Txn, TxnOp};
+use quorate::internals::raft::Timers;
+use quorate::internals::state::{Principal, Txn, TxnOp};
 use quorate::types::{Key, LeaseId};
+use quorate::wire::{OutcomeKind, Problem};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -125,7 +125,7 @@ async fn a_request_over_the_limit_is_refused_and_its_connection_stays_open() {
 
     let written = TxnOp::Put { key: Key::new("k").unwrap(), value: "w".into(), lease: LeaseId::ZERO };
     let written = Txn { success: vec![written], ..Txn::default() };
-    node.node.write(written, Principal::Anonymous, None, quorate::clock::now() + PATIENCE).await.unwrap();
+    node.node.write(written, Principal::Anonymous, None, quorate::internals::clock::now() + PATIENCE).await.unwrap();
     assert_eq!(waiting.answer().await.0, 200);
     excess.send(put("k", "", 5) + "value").await;
     assert_eq!(excess.answer().await.0, 200, "the slot is free again");
@@ -255,7 +255,7 @@ async fn a_queued_large_write_is_refused_before_its_timeout_and_holds_up_no_smal
     stuck.send(vec![b'x'; size]).await;
     reached(&http, "quorate_http_in_flight_bytes{kind=\"writes\"}", size as f64).await;
 
-    let began = quorate::clock::now();
+    let began = quorate::internals::clock::now();
     let mut excess = Connection::open(&http).await;
     for _ in 0..3 {
         excess.send(put("b", "quorate-timeout: 1s\r\n", size)).await;

@@ -11,8 +11,8 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::encryption::{self, Keyring, MasterKeys};
-use quorate::storage::{self, Engine, Order, Scan, SledConfig, Write};
+use quorate::internals::encryption::{self, Keyring, MasterKeys};
+use quorate::internals::storage::{self, Engine, Order, Scan, SledConfig, Write};
 use rand::RngExt;
 use tempfile::TempDir;
 

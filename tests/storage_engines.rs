@@ -1,7 +1,5 @@
 //! Storage engines: the conformance suite, random histories against a model, and engine-specific behaviour.
 
-#![allow(deprecated, reason = "the engines of earlier releases must keep working")]
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Bound;
@@ -12,11 +10,10 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate::encryption::Keyring;
-use quorate::storage::conformance::{self, Medium};
-use quorate::storage::{
-    EncryptedEngine, Engine, Error, FaultPoint, MemoryEngine, Order, Scan, Section, SledConfig, SledEngine, Write,
-};
+use quorate::internals::encryption::Keyring;
+use quorate::internals::harness::open_store;
+use quorate::internals::storage::conformance::{self, Medium};
+use quorate::internals::storage::{Engine, Error, FaultPoint, MemoryEngine, Order, Scan, Section, SledConfig, Write};
 use tempfile::TempDir;
 
 /// A temporary directory, and the sled configuration with which it is opened.
@@ -34,10 +31,8 @@ impl Directory {
 }
 
 impl Medium for Directory {
-    type Engine = SledEngine;
-
-    fn open(&self) -> Result<SledEngine, Error> {
-        SledEngine::open(&self.0.path().join("state"), &self.1)
+    fn open(&self) -> Result<Box<dyn Engine>, Error> {
+        open_store(&self.0.path().join("state"), &self.1, None)
     }
 }
 
@@ -51,11 +46,9 @@ impl Encrypted {
 }
 
 impl Medium for Encrypted {
-    type Engine = EncryptedEngine;
-
-    fn open(&self) -> Result<EncryptedEngine, Error> {
+    fn open(&self) -> Result<Box<dyn Engine>, Error> {
         let Self(Directory(home, config), keyring) = self;
-        EncryptedEngine::open(&home.path().join("state"), config, Arc::clone(keyring))
+        open_store(&home.path().join("state"), config, Some(Arc::clone(keyring)))
     }
 }
 
@@ -75,27 +68,25 @@ fn an_encrypted_store_hides_its_rows_detects_tampering_and_frees_deleted_rows() 
     let (store, keys) = (Encrypted::new(Directory::new()), (0..40).map(|at| Bytes::from(format!("secret{at}"))));
     let puts = keys.clone().map(|key| Write::Put(key, "secret".repeat(35).into()));
     store.open().unwrap().commit(puts.collect()).unwrap();
-    let below = all(&store.0.open().unwrap()).unwrap();
+    let below = all(&*store.0.open().unwrap()).unwrap();
     for (at, (key, value)) in below.iter().enumerate() {
         assert!(!String::from_utf8_lossy(&[&key[..], value].concat()).contains("secret"));
         for forged in [Write::Delete(key.clone()), Write::Put(key.clone(), below[(at + 1) % below.len()].1.clone())] {
             store.0.open().unwrap().commit(vec![forged]).unwrap();
-            assert!(matches!(store.open().and_then(|engine| all(&engine)), Err(Error::Damaged(_))), "{key:?}");
+            assert!(matches!(store.open().and_then(|engine| all(&*engine)), Err(Error::Damaged(_))), "{key:?}");
         }
         store.0.open().unwrap().commit(vec![Write::Put(key.clone(), value.clone())]).unwrap();
     }
     store.open().unwrap().commit(keys.map(Write::Delete).collect()).unwrap();
-    assert_eq!(all(&store.0.open().unwrap()).unwrap().len(), 2, "the first page and its fence");
+    assert_eq!(all(&*store.0.open().unwrap()).unwrap().len(), 2, "the first page and its fence");
 }
 
 /// A disk in memory that outlives its engine handles.
 struct Disk(MemoryEngine);
 
 impl Medium for Disk {
-    type Engine = MemoryEngine;
-
-    fn open(&self) -> Result<MemoryEngine, Error> {
-        Ok(self.0.clone())
+    fn open(&self) -> Result<Box<dyn Engine>, Error> {
+        Ok(Box::new(self.0.clone()))
     }
 }
 
@@ -119,11 +110,9 @@ fn the_in_memory_engine_passes_the_conformance_suite() {
 struct Part(MemoryEngine);
 
 impl Medium for Part {
-    type Engine = Section<Arc<MemoryEngine>>;
-
-    fn open(&self) -> Result<Self::Engine, Error> {
+    fn open(&self) -> Result<Box<dyn Engine>, Error> {
         self.0.commit(["part", "paru"].map(put).to_vec())?;
-        Ok(Section::new(Arc::new(self.0.clone()), b"part:"))
+        Ok(Box::new(Section::new(Arc::new(self.0.clone()), b"part:")))
     }
 }
 
@@ -138,7 +127,7 @@ fn put(name: &'static str) -> Write {
     Write::Put(Bytes::from_static(name.as_bytes()), Bytes::from_static(b"x"))
 }
 
-fn names(engine: &impl Engine) -> Vec<String> {
+fn names(engine: &dyn Engine) -> Vec<String> {
     let scan = Scan {
         start: Bound::Unbounded,
         end: Bound::Unbounded,
@@ -216,8 +205,8 @@ fn opening_a_directory_locked_by_another_engine_fails_with_in_use() {
     let directory = Directory::new();
     let engine = directory.open().expect("open");
     let impatient = SledConfig { lock_timeout: Duration::from_millis(100), ..SledConfig::default() };
-    let refused = SledEngine::open(&directory.0.path().join("state"), &impatient);
-    assert!(matches!(refused, Err(Error::InUse(_))), "{refused:?}");
+    let refused = open_store(&directory.0.path().join("state"), &impatient, None);
+    assert!(matches!(refused, Err(Error::InUse(_))), "{:?}", refused.err());
     drop(engine);
     directory.open().expect("the directory is free again");
 }
@@ -238,7 +227,7 @@ fn short_lived_threads_can_share_one_engine() {
             }
         });
     }
-    assert_eq!(names(&engine).len(), 32);
+    assert_eq!(names(&*engine).len(), 32);
 }
 
 /// The files below a directory, sorted by path.
@@ -296,7 +285,7 @@ fn a_corrupt_store_is_refused_or_returns_all_its_data() {
             // Bit rot does not change the modification time.
             replace(&target.join(file.strip_prefix(&root).expect("below the root")), &damaged, modified(&file));
             let verify = SledConfig { verify: true, ..SledConfig::default() };
-            let engine = match SledEngine::open(&target, &verify) {
+            let engine = match open_store(&target, &verify, None) {
                 Ok(engine) => engine,
                 Err(Error::Damaged(_)) => continue,
                 Err(other) => panic!("{} is damaged: {other}", file.display()),
@@ -322,7 +311,7 @@ fn a_store_killed_before_creating_its_next_metadata_log_keeps_all_keys() {
     let directory = Directory::new();
     for number in 0..5 {
         let engine = directory.open().expect("open");
-        assert_eq!(names(&engine).len(), number * 200, "opening {number}");
+        assert_eq!(names(&*engine).len(), number * 200, "opening {number}");
         let batch = (0..200).map(|part| Write::Put(format!("{number}-{part:03}").into(), Bytes::from(vec![b'x'; 40])));
         engine.commit(batch.collect()).expect("commit");
         drop(engine);
@@ -347,11 +336,11 @@ fn a_store_without_its_metadata_snapshot_is_corrupt() {
         std::fs::remove_file(snapshot).expect("remove");
     }
     let refused = directory.open();
-    assert!(matches!(refused, Err(Error::Damaged(_))), "{refused:?}");
+    assert!(matches!(refused, Err(Error::Damaged(_))), "{:?}", refused.err());
 }
 
 /// Overwrites rows of one size, so that their leaves reuse the same slots. Flushes after each round.
-fn overwrite(engine: &SledEngine, rounds: std::ops::Range<usize>) {
+fn overwrite(engine: &dyn Engine, rounds: std::ops::Range<usize>) {
     for round in rounds {
         let row = |at: usize| {
             Write::Put(format!("row {:03}", (at * 7 + round * 31) % 400).into(), noise(at + round, 24).into())
@@ -365,10 +354,10 @@ fn overwrite(engine: &SledEngine, rounds: std::ops::Range<usize>) {
 fn earlier_and_now() -> (Directory, Directory) {
     let (earlier, now) = (Directory::new(), Directory::new());
     let engine = now.open().expect("open");
-    overwrite(&engine, 0..20);
+    overwrite(&*engine, 0..20);
     // Copy while the store is open: only then does the metadata log continue in the same file.
     copy_store(&now.0.path().join("state"), &earlier.0.path().join("state"));
-    overwrite(&engine, 20..40);
+    overwrite(&*engine, 20..40);
     drop(engine);
     (earlier, now)
 }
@@ -384,7 +373,7 @@ fn a_flipped_bit_anywhere_in_the_metadata_log_is_rejected_as_corrupt_on_open() {
             flipped[at] ^= 1 << (at % 8);
             replace(&log, &flipped, time);
             let refused = directory.open();
-            assert!(matches!(refused, Err(Error::Damaged(_))), "byte {at}: {refused:?}");
+            assert!(matches!(refused, Err(Error::Damaged(_))), "byte {at}: {:?}", refused.err());
         }
         replace(&log, &original, time);
         directory.open().expect("the intact store opens");
@@ -410,7 +399,7 @@ fn a_store_with_one_file_replaced_by_an_older_version_is_rejected_as_corrupt_on_
             copy_store(&now, &target);
             replace(&target.join(name), &old, time);
             let refused = damaged.open();
-            assert!(matches!(refused, Err(Error::Damaged(_))), "{}: {refused:?}", name.display());
+            assert!(matches!(refused, Err(Error::Damaged(_))), "{}: {:?}", name.display(), refused.err());
         }
     }
     assert!(kinds[Path::new("slabs")] > 0 && kinds[Path::new("metadata")] > 0 && kinds[Path::new("")] > 0, "{kinds:?}");
@@ -428,8 +417,8 @@ fn a_store_copied_with_its_modification_times_opens_with_or_without_the_stamps_f
             std::fs::remove_file(to.join("stamps")).expect("remove");
         }
         let engine = copy.open().expect("open");
-        assert!(names(&engine).len() > 300);
-        overwrite(&engine, 40..42);
+        assert!(names(&*engine).len() > 300);
+        overwrite(&*engine, 40..42);
         drop(engine);
         drop(copy.open().expect("open again"));
     }
@@ -449,8 +438,8 @@ fn a_closed_store_opens_after_a_copy_that_rounds_or_drops_modification_times() {
             replace(&file, &std::fs::read(&file).expect("read"), new_time(modified(&file)));
         }
         let engine = copy.open().expect("open");
-        assert!(names(&engine).len() > 300);
-        overwrite(&engine, 40..42);
+        assert!(names(&*engine).len() > 300);
+        overwrite(&*engine, 40..42);
         drop(engine);
         drop(copy.open().expect("open again"));
     }
@@ -482,11 +471,11 @@ fn read_until_stuck() {
         },
         ..SledConfig::default()
     };
-    let mut engine = SledEngine::open(&now, &config).expect("nothing to notice yet");
+    let mut engine = open_store(&now, &config, None).expect("nothing to notice yet");
     for row in 0..400 {
         if engine.get(format!("row {row:03}").as_bytes()).is_err() {
             drop(engine);
-            engine = SledEngine::open(&now, &config).expect("nothing to notice yet");
+            engine = open_store(&now, &config, None).expect("nothing to notice yet");
         }
     }
     panic!("everything was read");

@@ -4,8 +4,6 @@
 //! Every Rust file is parsed into tokens and a syntax tree, so comments, strings and line breaks cannot fool a rule. Each
 //! rule is also run on a deliberate violation, so a rule that stops matching fails too.
 
-#[path = "tidy/compat.rs"]
-mod compat;
 #[path = "tidy/cycles.rs"]
 mod cycles;
 #[path = "tidy/names.rs"]
@@ -336,7 +334,7 @@ const MODULES: &[Module] = &[
         crates: &["sd_notify"],
     },
     Module { name: "cli", may_use: &["*"], crates: &["clap", "clap_complete", "clap_mangen", "anyhow", "indicatif"] },
-    Module { name: "compat", may_use: &["*"], crates: &["clap"] },
+    Module { name: "internals", may_use: &["*"], crates: &[] },
     Module { name: "main", may_use: &["*"], crates: &["clap", "anyhow", "mimalloc"] },
     Module { name: "lib", may_use: &["*"], crates: &[] },
 ];
@@ -598,7 +596,6 @@ fn layers(source: &Source) -> Vec<Finding> {
         let lower =
             || MODULES.iter().map(|module| module.name).take_while(|name| *name != own).any(|name| name == used);
         let allowed = used == own
-            || source.re_exports_compat(mention)
             || (mention.in_test && lower())
             || module.may_use.contains(&"*")
             || module.may_use.iter().any(below);
@@ -1042,7 +1039,6 @@ mod violations {
         check(front_ends, "src/api/admin/users.rs", code, &[2, 4]);
         check(front_ends, "src/api/admin/users.rs", "struct A {\n a: crate::node::Node,\n}", &[2]);
         check(front_ends, "src/api/admin/users.rs", "use crate::node::NodeStatus;\nfn f(a: A) { a.node.get(); }", &[]);
-        check(front_ends, "src/compat/api.rs", code, &[]);
         check(front_ends, "src/service/users.rs", code, &[]);
     }
 

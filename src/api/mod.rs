@@ -33,7 +33,5 @@ pub(crate) use request::origin::OverTls;
 pub(crate) use response::date::add_date;
 pub(crate) use response::raw_response::{replace_bare_response, too_many_connections};
 
-#[doc(hidden)]
-pub use crate::compat::names::api::*;
 pub(crate) use crate::service::OverloadReason;
 pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};

@@ -23,6 +23,3 @@ pub use restore::{plan, point_in_time, rebuild, stage};
 pub use store::{address, credentials, probe, repository, target, transfer};
 #[cfg(test)]
 use tests::{faults, sample};
-
-#[doc(hidden)]
-pub use crate::compat::names::backup::*;

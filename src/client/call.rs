@@ -14,7 +14,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
-use super::{Client, Error, Response, legacy};
+use super::{Client, Error, Response};
 use crate::clock::{self, Instant};
 use crate::net::http_resolver;
 use crate::tls;
@@ -566,7 +566,6 @@ fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> AttemptE
     match serde_json::from_slice::<ProblemBody>(body) {
         Ok(ProblemBody { problem, reason }) => {
             let retry_after = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-            let reason = reason.or_else(|| legacy::reason_from_wording(&problem));
             AttemptError::Problem(Box::new(problem), retry_after.map(Duration::from_secs), reason)
         }
         Err(_) => {

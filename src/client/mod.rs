@@ -17,7 +17,6 @@ mod endpoints;
 mod error;
 mod kv;
 mod leases;
-mod legacy;
 mod options;
 mod quotas;
 mod series;
@@ -49,9 +48,6 @@ pub use watch::WatchOptions;
 
 #[doc(inline)]
 pub use crate::tls::ClientTls;
-
-#[doc(hidden)]
-pub use crate::compat::names::client::*;
 
 pub(crate) use call::root_cause;
 

@@ -5,6 +5,7 @@
 //! versions.
 
 pub(crate) mod bbolt;
+pub(crate) mod binary;
 pub mod framed;
 pub(crate) mod invisible;
 pub mod ordered;
@@ -12,4 +13,5 @@ pub(crate) mod secret;
 pub(crate) mod sha256;
 pub(crate) mod shared;
 pub mod text;
+#[cfg(feature = "server")]
 pub(crate) mod yaml_syntax;

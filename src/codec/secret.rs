@@ -50,7 +50,7 @@ fn read_text(path: &Path) -> Result<String, SecretError> {
 
 /// A value without surrounding whitespace, zero-width characters and one pair of quotes.
 #[must_use]
-pub fn unquote(text: &str) -> &str {
+pub(crate) fn unquote(text: &str) -> &str {
     let text = text.trim_matches(is_blank);
     let quotes = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
     let inner = quotes.into_iter().find_map(|(begin, end)| text.strip_prefix(begin)?.strip_suffix(end));

@@ -86,7 +86,7 @@ mod tests {
         const LONG: usize = SOURCE_BYTES_MIN;
         for (lengths, shared) in [([LONG, 9], [true, false]), ([LONG, LONG], [false; 2]), ([LONG / 2, 1], [false; 2])] {
             let slices = lengths.map(|length| (0..length).map(|at| at as u8).collect::<Bytes>());
-            let source = Bytes::from(postcard::to_stdvec(&slices).unwrap());
+            let source = Bytes::from(postcard::to_vec(&slices).unwrap());
             let decoded =
                 from(&source, || postcard::from_bytes::<[BytesVisitor; 2]>(&source)).unwrap().map(|slice| slice.0);
             assert_eq!(decoded, slices);

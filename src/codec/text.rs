@@ -127,9 +127,6 @@ pub fn read_in_part(bytes: &[u8]) -> Cow<'_, str> {
     })
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::codec_text::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

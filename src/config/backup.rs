@@ -167,7 +167,7 @@ pub(super) fn blocks<'de, D: Deserializer<'de>>(file: D) -> Result<Option<Vec<Ba
 /// The `[backup.keep]` table, before defaults are applied.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct KeepSettings {
+pub(crate) struct KeepSettings {
     /// The point-in-time recovery window.
     pub window: Option<Span>,
     /// The number of hourly snapshots.

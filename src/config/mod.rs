@@ -28,10 +28,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 pub(crate) use crate::backup::credentials::read as credentials;
-#[doc(hidden)]
-pub use crate::compat::names::config::*;
 pub(crate) use archive::archive_config;
-pub(crate) use backup::{BackupBlock, KeepSettings};
+pub(crate) use backup::BackupBlock;
 pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub use error::ConfigError;

@@ -48,9 +48,6 @@ pub(super) fn from_file<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Pat
     text.map(|text| expand_home(unquote_unless_exists(&text).into())).transpose().map_err(D::Error::custom)
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::config_paths::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -429,7 +429,7 @@ from_file_as_string!(InitialCluster, "members like \"n1=h1:7481,n2=h2:7481\"", j
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::bare;
+    use crate::codec::secret::unquote;
 
     #[test]
     fn addresses_are_host_and_port() {
@@ -488,13 +488,13 @@ mod tests {
     #[test]
     fn quotes_and_spaces_around_a_value_are_stripped() {
         for text in ["n1", " n1 ", "n1\r", "n1\n", "\"n1\"", "'n1' \r", "“n1”", "\u{feff}n1", "\" n1 \""] {
-            assert_eq!(bare(text), "n1", "{text:?}");
+            assert_eq!(unquote(text), "n1", "{text:?}");
         }
         for blank in ["", " ", "\"\"", "''"] {
-            assert_eq!(bare(blank), "", "{blank:?}");
+            assert_eq!(unquote(blank), "", "{blank:?}");
         }
-        assert_eq!(bare("\""), "\"");
-        assert_eq!(bare("it's 'a' 'b'"), "it's 'a' 'b'");
+        assert_eq!(unquote("\""), "\"");
+        assert_eq!(unquote("it's 'a' 'b'"), "it's 'a' 'b'");
     }
 
     #[test]

@@ -146,9 +146,6 @@ impl Drop for Connection {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::host_files::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -37,8 +37,6 @@ use std::sync::{Arc, OnceLock};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-#[doc(hidden)]
-pub use crate::compat::names::node::*;
 pub(crate) use crate::raft::WitnessStatus;
 pub(crate) use access::{AccessPolicy, OpenTo};
 pub use alarms::Alarm;

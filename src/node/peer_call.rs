@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{self, Instant};
+use crate::codec::binary;
 use crate::raft::{RaftNode, Timers};
 use crate::transport::{CallError, Channel, Transport};
 use crate::types::{ClusterId, NodeId};
@@ -55,7 +56,7 @@ pub(super) enum DecodeError {
     /// The message has another type, or ends before its version.
     OtherType,
     OtherVersion(u8),
-    Malformed(postcard::Error),
+    Malformed(binary::DecodeError),
 }
 
 impl MessageType {
@@ -93,14 +94,16 @@ impl MessageType {
     }
 
     pub(super) fn encode(self, body: &impl Serialize) -> Bytes {
-        postcard::to_io(body, self.header().to_vec()).expect("plain data into a growing vector can't fail").into()
+        postcard::serialize_with_flavor(body, self.header().to_vec())
+            .expect("plain data into a growing vector can't fail")
+            .into()
     }
 
     /// Returns the body of a message, and the bytes after it.
     pub(super) fn decode<T: DeserializeOwned>(self, message: &[u8]) -> Result<(T, &[u8]), DecodeError> {
         match message.split_first_chunk::<2>() {
             Some((header, body)) if *header == self.header() => {
-                postcard::take_from_bytes(body).map_err(DecodeError::Malformed)
+                binary::decode_prefix(body).map_err(DecodeError::Malformed)
             }
             Some((&[first, version], _)) if first == self as u8 => Err(DecodeError::OtherVersion(version)),
             _ => Err(DecodeError::OtherType),

@@ -73,6 +73,3 @@ pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};
 pub(crate) use witness::record::{WitnessLocation, WitnessReport};
-
-#[doc(hidden)]
-pub use crate::compat::names::raft::*;

@@ -24,5 +24,7 @@ impl Fingerprint {
 }
 
 pub(crate) fn header_sha256(meta: &SnapshotMeta) -> [u8; 32] {
-    postcard::to_io(meta, Sha256::new()).expect("a header always serializes").finalize()
+    let mut hash = Sha256::new();
+    hash.update(&postcard::to_vec(meta).expect("a header always serializes"));
+    hash.finalize()
 }

@@ -606,18 +606,13 @@ mod tests {
     use crate::storage::Write;
 
     #[test]
-    #[allow(deprecated, reason = "only these engines create the row layout")]
     fn a_store_in_the_row_layout_is_converted_once_with_its_rows_and_value_files() {
         for is_encrypted in [false, true] {
             let dir = crate::test_support::files::store_dir().unwrap();
             let path = Generations::first_in(dir.path());
             let config = SledConfig::default();
-            let old: Box<dyn Engine> = if is_encrypted {
-                let keyring = encryption::unlock(dir.path(), encryption::Keyring::ephemeral());
-                Box::new(storage::EncryptedEngine::open(&path, &config, keyring).unwrap())
-            } else {
-                Box::new(storage::SledEngine::open(&path, &config).unwrap())
-            };
+            let keyring = is_encrypted.then(|| encryption::unlock(dir.path(), encryption::Keyring::ephemeral()));
+            let old = storage::Layout::Rows.open(&path, &config, storage::SharedCache::new(&config), keyring).unwrap();
             let keys: Vec<_> = (0..1_200).map(|number| Bytes::from(format!("{number:04}"))).collect();
             for keys in keys.chunks(400) {
                 old.commit(keys.iter().map(|key| Write::Put(key.clone(), key.clone())).collect()).unwrap();

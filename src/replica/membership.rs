@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::de::DeserializeOwned;
 
+use crate::codec::binary;
 use crate::types::{LogPosition, Member, MemberV1, NodeId};
 
 /// The newest format.
@@ -40,7 +41,7 @@ pub(crate) fn count_voters(membership: &[u8]) -> Result<usize, MembershipError> 
 
 fn count_in<M: DeserializeOwned + Into<Member>>(body: &[u8]) -> Result<usize, MembershipError> {
     let (_, sets, members): StoredFields<M> =
-        postcard::from_bytes(body).map_err(|error| MembershipError::Malformed(error.to_string()))?;
+        binary::decode(body).map_err(|error| MembershipError::Malformed(error.to_string()))?;
     let voters = members.into_iter().filter(|(id, _)| sets.iter().any(|set| set.contains(id)));
     Ok(voters.map(|(_, member)| member.into()).filter(|member: &Member| !member.is_witness()).count())
 }
@@ -50,5 +51,5 @@ pub(crate) fn with_voters(count: u64) -> bytes::Bytes {
     let members: BTreeMap<_, _> = (1..=count).map(|id| (NodeId::new(id), Member::default())).collect();
     let sets = Vec::from_iter((count > 0).then(|| members.keys().copied().collect()));
     let fields: StoredFields<Member> = (None, sets, members);
-    postcard::to_io(&fields, vec![MEMBERSHIP_VERSION]).unwrap().into()
+    postcard::serialize_with_flavor(&fields, vec![MEMBERSHIP_VERSION]).unwrap().into()
 }

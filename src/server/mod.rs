@@ -56,14 +56,13 @@ use crate::host::tasks::{Task, Tasks};
 use crate::listener::ProbeThread;
 pub(crate) use crate::net::Schemes;
 use crate::net::{self, Listeners};
-use crate::node::{self, NewBootstrap, Node, NodeOptions, SearchSettings};
+use crate::node::{self, Node, NodeOptions};
 use crate::service::{Service, ServiceOptions};
 use crate::sync;
 use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
-use crate::transport::{PeerHandler, Transport};
 use crate::types::{BaseUrl, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
 
@@ -84,9 +83,6 @@ pub use crate::{
     state::{Grant, Permission},
     tls::{NodeTls, TlsFiles},
 };
-
-#[doc(hidden)]
-pub use crate::compat::names::server::*;
 
 /// Why a member can't start.
 #[derive(Debug, thiserror::Error)]
@@ -124,16 +120,16 @@ fn listen_remedy(address: &str, source: &io::Error) -> &'static str {
 /// One member of a cluster, running in this process. Its listeners respond as soon as it is open.
 pub struct Server {
     node: Node,
-    pub(crate) api: Api,
+    api: Api,
     /// The directory of the files that syncs refer to, and the syncs that this member declares.
     syncs: (PathBuf, Vec<(Name, SyncDeclaration)>),
-    pub(crate) config: NodeConfig,
+    config: NodeConfig,
     history: Option<History>,
     advertised: Option<AdvertisedLocation>,
     metrics: Metrics,
     client_addr: String,
     /// Cancelled once the node has started.
-    pub(crate) started: CancellationToken,
+    started: CancellationToken,
     clients: Tasks,
     peers: Tasks,
     /// The task that owns Raft's thread.
@@ -245,53 +241,6 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
         None => metrics.encode(),
     };
     Api::with_service(service, config.api.clone(), &origins, api_metrics, metrics_text)
-}
-
-/// The HTTP front end of a simulated node, which has no listeners.
-#[doc(hidden)]
-#[must_use]
-pub fn simulated_api(node: Node, etcd: EtcdConfig, metrics: ApiMetrics) -> Api {
-    let config = ApiConfig::default();
-    let options = ServiceOptions { etcd, ..ServiceOptions::default() };
-    Api::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
-}
-
-/// Opens a simulated node that runs Raft on `raft_runtime`, and serves on the caller's. Also returns its peer handler.
-///
-/// # Errors
-/// As [`Node::open`].
-#[doc(hidden)]
-pub fn simulated_node(
-    config: &NodeConfig,
-    transport: Arc<dyn Transport>,
-    raft_runtime: tokio::runtime::Handle,
-) -> Result<(Node, Arc<dyn PeerHandler>), StartError> {
-    let options = NodeOptions { raft_runtime: Some(raft_runtime), ..NodeOptions::default() };
-    let node = Node::open_with(options, config, transport)?;
-    let handler = node.peer_handler_for_raft_thread();
-    Ok((node, handler))
-}
-
-/// Opens a simulated node that has the setting `peers`.
-///
-/// # Errors
-/// As [`Node::open`].
-#[doc(hidden)]
-pub fn simulated_searching_node(
-    config: &NodeConfig,
-    transport: Arc<dyn Transport>,
-    peers: Vec<String>,
-) -> Result<Node, StartError> {
-    let search = SearchSettings { peers, ..SearchSettings::default() };
-    Node::open_with(NodeOptions { search, ..NodeOptions::default() }, config, transport)
-}
-
-/// Sends such a node the operator's request to bootstrap with these members. Returns whether it has accepted.
-#[doc(hidden)]
-pub async fn simulated_bootstrap(node: Node, members: FirstMembers, ignores_silent_peers: bool) -> bool {
-    let deadline = Node::deadline_in(std::time::Duration::from_secs(8));
-    let request = NewBootstrap { members, ignores_archive: false, ignores_silent_peers };
-    Box::pin(node.request_bootstrap(request, deadline)).await.is_ok()
 }
 
 impl Server {

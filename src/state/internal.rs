@@ -23,6 +23,7 @@ use super::mvcc::record::{Change, VersionedRecord};
 use super::mvcc::scan::{ChangeScan, LiveScan};
 use super::mvcc::schema::{Applied, stored_key};
 use super::mvcc::space::RecordSpace;
+use crate::codec::binary;
 use crate::storage::{Error, Order};
 use crate::types::{InternalRevision, InvalidRange, KeyRange, LeaseId, Revision};
 use backup_targets::Targets;
@@ -77,7 +78,7 @@ pub(super) fn get_as<T: DeserializeOwned>(
 
 /// Reads what [`InternalChanges::put`] has written.
 pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Result<T, Error> {
-    postcard::from_bytes(value).map_err(|error| Error::Damaged(format!("an internal record: {error}")))
+    binary::decode(value).map_err(|error| Error::Damaged(format!("an internal record: {error}")))
 }
 
 /// All backup targets at an internal revision.

@@ -80,6 +80,3 @@ pub(crate) use read::undo::{
 pub(crate) use read::usage::{UsageRead, UsageSum, UsageSums};
 pub use read::view::{Digest, Page, RangeRead, StateView, ViewError};
 pub(crate) use read::view_query::{QueryBudget, QueryError};
-
-#[doc(hidden)]
-pub use crate::compat::names::state::*;

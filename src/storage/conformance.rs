@@ -16,15 +16,12 @@ use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
 
 /// Storage on which an engine can be opened repeatedly.
 pub trait Medium {
-    /// The engine under test.
-    type Engine: Engine;
-
     /// Opens the engine on this medium's data, which is empty the first time. Never called while another engine is
     /// open.
     ///
     /// # Errors
     /// The engine can't be opened.
-    fn open(&self) -> Result<Self::Engine, Error>;
+    fn open(&self) -> Result<Box<dyn Engine>, Error>;
 }
 
 /// The number of keys in the test of scans at a pinned revision. Each gets a new version in every round.
@@ -53,7 +50,7 @@ pub fn check<M: Medium>(fresh: impl Fn() -> M) {
     values::files_of_values_are_listed_and_removed(&fresh());
 }
 
-fn open<M: Medium>(medium: &M) -> M::Engine {
+fn open<M: Medium>(medium: &M) -> Box<dyn Engine> {
     medium.open().expect("the engine opens")
 }
 
@@ -277,7 +274,7 @@ fn parts(bytes: &[u8]) -> (u64, u64) {
 }
 
 /// Reads the whole engine in small pages, from whichever end.
-fn paged(engine: &impl Engine, order: Order) -> Vec<(u64, u64)> {
+fn paged(engine: &dyn Engine, order: Order) -> Vec<(u64, u64)> {
     let mut found = Vec::new();
     let mut last: Option<Bytes> = None;
     loop {
@@ -326,7 +323,7 @@ pub fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
             done.store(true, Ordering::Release);
         });
         for order in [Order::Ascending, Order::Descending] {
-            let engine = &engine;
+            let engine = &*engine;
             let complete = &complete;
             let done = &done;
             scope.spawn(move || {
@@ -376,7 +373,7 @@ pub fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
             done.store(true, Ordering::Release);
         });
         for order in [Order::Ascending, Order::Descending] {
-            let engine = &engine;
+            let engine = &*engine;
             let done = &done;
             scope.spawn(move || {
                 loop {
@@ -396,5 +393,5 @@ pub fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
             });
         }
     });
-    assert_eq!(paged(&engine, Order::Ascending).len() as u64, STABLE, "an emptied range kept a key");
+    assert_eq!(paged(&*engine, Order::Ascending).len() as u64, STABLE, "an emptied range kept a key");
 }

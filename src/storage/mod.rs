@@ -35,6 +35,3 @@ pub(crate) use sled::{allocated_bytes, has_row_layout, largest_page_bytes};
 pub use spill::Spill;
 pub(crate) use value_files::{SharedValues, VerifiedValues, open_value_files_max};
 pub use values::{LINKED_BYTES_MIN, LinkedFile, Location, LogChunk, LogOrigin, LoggedValue, ValueOwner, Values};
-
-#[doc(hidden)]
-pub use crate::compat::names::storage::*;

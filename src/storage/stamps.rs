@@ -38,7 +38,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::clock::{self, Instant};
-use crate::codec::framed;
+use crate::codec::{binary, framed};
 
 /// The name of the file, in the directory of the store.
 const NAME: &str = "stamps";
@@ -296,13 +296,12 @@ fn read(store: &Path) -> io::Result<Option<Stamps>> {
     };
     let written = std::fs::metadata(path)?.mtime();
     let (_, body) = framed::open(MAGIC, VERSION, &bytes).map_err(|error| invalid(format!("{NAME}: {error}")))?;
-    let (stamps, rest) =
-        postcard::take_from_bytes::<Stamps>(body).map_err(|error| invalid(format!("{NAME}: {error}")))?;
-    Ok(Some(Stamps { written, checksums: postcard::from_bytes(rest).unwrap_or_default(), ..stamps }))
+    let (stamps, rest) = binary::decode_prefix::<Stamps>(body).map_err(|error| invalid(format!("{NAME}: {error}")))?;
+    Ok(Some(Stamps { written, checksums: binary::decode(rest).unwrap_or_default(), ..stamps }))
 }
 
 fn write(store: &Path, stamps: &Stamps) -> io::Result<()> {
-    let mut body = postcard::to_stdvec(&(stamps, &stamps.checksums)).map_err(io::Error::other)?;
+    let mut body = postcard::to_vec(&(stamps, &stamps.checksums)).map_err(io::Error::other)?;
     let framed_bytes = (body.len() + framed::OVERHEAD_BYTES).next_multiple_of(BLOCK_BYTES);
     body.resize(framed_bytes - framed::OVERHEAD_BYTES, 0);
     let frame = framed::seal(MAGIC, VERSION, &body);

@@ -232,9 +232,9 @@ mod tests {
 
     #[test]
     fn decoding_rejects_invalid_keys_and_ranges() {
-        let bytes = postcard::to_stdvec(&Bytes::new()).unwrap();
+        let bytes = postcard::to_vec(&Bytes::new()).unwrap();
         assert!(postcard::from_bytes::<Key>(&bytes).is_err());
-        let bytes = postcard::to_stdvec(&(Bytes::from("b"), Some(Bytes::from("a")))).unwrap();
+        let bytes = postcard::to_vec(&(Bytes::from("b"), Some(Bytes::from("a")))).unwrap();
         assert!(postcard::from_bytes::<KeyRange>(&bytes).is_err());
     }
 }

@@ -95,8 +95,7 @@ impl Serialize for Member {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let Self { name, peer_addr, client_url, zone, priority, wish, former } = self;
         let fields = (name, peer_addr, client_url, zone, priority, wish);
-        let bytes =
-            if former.is_empty() { postcard::to_stdvec(&fields) } else { postcard::to_stdvec(&(fields, former)) };
+        let bytes = if former.is_empty() { postcard::to_vec(&fields) } else { postcard::to_vec(&(fields, former)) };
         serializer.serialize_bytes(&bytes.map_err(S::Error::custom)?)
     }
 }
@@ -104,13 +103,13 @@ impl Serialize for Member {
 impl<'de> Deserialize<'de> for Member {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = Bytes::deserialize(deserializer)?;
-        read(&bytes).map_err(D::Error::custom)
+        read(&bytes).ok_or_else(|| D::Error::custom("a member's fields are invalid"))
     }
 }
 
-fn read(bytes: &[u8]) -> Result<Member, postcard::Error> {
+fn read(bytes: &[u8]) -> Option<Member> {
     let rest = &mut &bytes[..];
-    Ok(Member {
+    Some(Member {
         name: field(rest)?,
         peer_addr: field(rest)?,
         client_url: field(rest)?,
@@ -122,13 +121,13 @@ fn read(bytes: &[u8]) -> Result<Member, postcard::Error> {
 }
 
 /// Decodes the next field, or returns its default at the end of the input.
-fn field<'a, T: Deserialize<'a> + Default>(rest: &mut &'a [u8]) -> Result<T, postcard::Error> {
+fn field<'a, T: Deserialize<'a> + Default>(rest: &mut &'a [u8]) -> Option<T> {
     if rest.is_empty() {
-        return Ok(T::default());
+        return Some(T::default());
     }
-    let (value, remaining) = postcard::take_from_bytes(rest)?;
+    let (value, remaining) = postcard::take_from_bytes(rest).ok()?;
     *rest = remaining;
-    Ok(value)
+    Some(value)
 }
 
 /// A member in membership format 1.
@@ -169,15 +168,15 @@ mod tests {
     fn a_member_round_trips() {
         for wish in [DesiredRole::Stay, DesiredRole::Vote { replaces: None }, member().wish, DesiredRole::Leave] {
             let member = Member { wish, ..member() };
-            assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&member).unwrap()), Ok(member));
+            assert_eq!(postcard::from_bytes(&postcard::to_vec(&member).unwrap()), Ok(member));
         }
     }
 
     #[test]
     fn unknown_trailing_fields_are_ignored_and_missing_ones_get_defaults() {
-        let mut bytes = postcard::to_stdvec(&member()).unwrap();
+        let mut bytes = postcard::to_vec(&member()).unwrap();
         let fields = bytes.split_off(1);
-        let sealed = |fields: &[u8]| postcard::to_stdvec(&Bytes::copy_from_slice(fields)).unwrap();
+        let sealed = |fields: &[u8]| postcard::to_vec(&Bytes::copy_from_slice(fields)).unwrap();
         let later = [&fields[..], b"more"].concat();
         assert_eq!(postcard::from_bytes(&sealed(&later)), Ok(member()));
         // `priority` takes one byte, this `wish` three, and this `former` five.

@@ -20,8 +20,6 @@ mod sink;
 pub(crate) mod units;
 mod user_name;
 
-#[doc(hidden)]
-pub use crate::compat::names::types::*;
 pub(crate) use address::has_endpoint;
 pub use address::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
 pub(crate) use alarms::{AlarmName, Audience, Severity};

@@ -42,8 +42,6 @@ mod verify;
 mod watch;
 mod witness;
 
-#[doc(hidden)]
-pub use crate::compat::names::wire::*;
 pub(crate) use backups::AlarmsAndFault;
 pub use backups::{
     AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,

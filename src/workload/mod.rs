@@ -34,9 +34,6 @@ use stats::{StatsReader, ThreadStats};
 use crate::clock;
 use crate::tls::ClientTls;
 
-#[doc(hidden)]
-pub use crate::compat::names::workload::*;
-
 /// The most clients of one run: each holds a connection.
 pub const CLIENTS_MAX: usize = 10_000;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use quorate::api::model::Code;
 use quorate::client::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, WriteOptions};
 use quorate::types::{Key, KeyRange, Revision};
+use quorate::wire::Code;
 
 use crate::fake::{Reaction, Server, json, nobody, problem};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate::workload::Credentials;
+use quorate::internals::workload::Credentials;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -117,7 +117,7 @@ async fn a_jwt_user_is_authenticated_rate_limited_and_audited_across_members() {
         let done = http().put(format!("{url}/v1/auth/{path}")).bearer_auth(&root).body(body.to_string()).send().await;
         assert_eq!(done.unwrap().status(), 200);
     }
-    let expires = quorate::clock::wall().get() / 1_000 + 600;
+    let expires = quorate::internals::clock::wall().get() / 1_000 + 600;
     let claims = |audience: &str| json!({ "sub": "ada", "iss": "test", "aud": audience, "exp": expires });
     let put = async |node: usize, key: &str, token: &str| {
         let put = http().put(cluster.nodes[node].url(&format!("/v1/kv/{key}"))).bearer_auth(token).body("x").send();

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use quorate::api::model::AlarmsReply;
+use quorate::wire::AlarmsReply;
 use tokio::time::{Instant, sleep};
 
 #[cfg(target_os = "linux")]

@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -208,14 +208,14 @@ async fn a_pending_request_fails_once_its_password_is_changed_or_its_jwt_has_exp
         all_end_with(pending, 401).await;
 
         let (jwt, pending) = loop {
-            let expires = quorate::clock::wall().get() / 1_000 + 2;
+            let expires = quorate::internals::clock::wall().get() / 1_000 + 2;
             let jwt =
                 format!("Bearer {}", sign(&json!({ "sub": "eve", "iss": "test", "aud": "quorate", "exp": expires })));
             let put = Pending::open(node, &jwt, "PUT /v1/kv/late", &json!("v")).await;
             let role = Pending::open(node, &jwt, "PUT /v1/auth/roles/late", &json!({ "rights": [] })).await;
             match (put, role) {
                 (Ok(put), Ok(role)) => break (jwt, vec![put, role]),
-                _ => assert!(quorate::clock::wall().get() / 1_000 >= expires, "a valid JWT was refused"),
+                _ => assert!(quorate::internals::clock::wall().get() / 1_000 >= expires, "a valid JWT was refused"),
             }
         };
         let deadline = Instant::now() + PATIENCE;

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use quorate::tls::ClientTls;
+use quorate::internals::tls::ClientTls;
 
 use self::archive::Bundle;
 use crate::cluster_process::process::{Cluster, Settings, address};

@@ -2,10 +2,10 @@
 
 use std::process::{Command as Process, Stdio};
 
-use quorate::api::model::{AlarmsReply, BackupInfo, SyncInfo};
-use quorate::backup::plan::rfc3339;
-use quorate::clock;
+use quorate::internals::backup::plan::rfc3339;
+use quorate::internals::clock;
 use quorate::types::WallTime;
+use quorate::wire::{AlarmsReply, BackupInfo, SyncInfo};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! Compaction removes exactly the old history, on every node, across restarts and in snapshots. Retained history takes
 //! no memory.
 
-use quorate::api::model::{CompactReply, Listing, Problem};
+use quorate::wire::{CompactReply, Listing, Problem};
 use serde_json::json;
 use tokio::time::Instant;
 

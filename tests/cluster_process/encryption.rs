@@ -126,7 +126,7 @@ async fn a_cluster_is_encrypted_member_by_member_and_no_file_reveals_a_key_or_a_
         assert_eq!(quota["used_bytes"], 16 + 12 + 19 + 12_000);
     }
     let saved = get(&cluster.nodes[0], "/v1/snapshot").await;
-    assert_eq!(quorate::state::snapshot::verify_stream(&saved[..]).unwrap().keys, 3);
+    assert_eq!(quorate::internals::state::snapshot::verify_stream(&saved[..]).unwrap().keys, 3);
     cluster.nodes.iter_mut().for_each(Member::kill);
     cluster.nodes.iter().for_each(|node| assert_private(&node.dir));
     fs::remove_dir_all(cluster.nodes[0].dir.join("state")).unwrap();

@@ -1,9 +1,9 @@
 //! The calls with which etcd's Go client opens a watch, at a member whose leader has died.
 
 use futures::{StreamExt, stream};
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::internals::etcd_proto::etcdserverpb::{
     AuthenticateRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use tokio::time::{Instant, sleep};

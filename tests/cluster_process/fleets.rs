@@ -1,7 +1,7 @@
 //! Watches and leases are limited by `--memory`, and a refusal changes nothing.
 
 use futures::{StreamExt, stream};
-use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::internals::etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use tonic::Code;
 
 use crate::cluster_process::process::{Cluster, PATIENCE, Settings, address, http};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate::api::model::NodeRole;
+use quorate::wire::NodeRole;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate::api::model::NodeRole;
+use quorate::wire::NodeRole;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -1,6 +1,6 @@
 //! Planned restarts: a leader transfers leadership on SIGTERM, and clients of the other nodes see no failure.
 
-use quorate::api::model::LeaderReply;
+use quorate::wire::LeaderReply;
 
 use crate::cluster_process::crashes::WRITERS;
 use crate::cluster_process::load::{Load, Outcomes};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate::api::model::Record;
+use quorate::wire::Record;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, client_builder, http};

@@ -1,9 +1,9 @@
 //! Membership changes under load: no acknowledged write is lost, no rejected write is applied, and all members
 //! converge.
 
-use quorate::api::model::{ClusterReply, MemberInfo, MemberRole, NodeRole};
 #[cfg(target_os = "linux")]
-use quorate::workload::history::ViolationKind;
+use quorate::internals::workload::history::ViolationKind;
+use quorate::wire::{ClusterReply, MemberInfo, MemberRole, NodeRole};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::crashes::WRITERS;

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use quorate::api::model::MemberInfo;
+use quorate::wire::MemberInfo;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::membership::{admin_request, await_members, cluster_of};

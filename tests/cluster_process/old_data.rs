@@ -7,7 +7,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use quorate::api::model::StatusReply;
+use quorate::wire::StatusReply;
 use serde_json::{Value, json};
 
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http};

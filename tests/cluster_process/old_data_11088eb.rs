@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use reqwest::Method;
 use serde_json::{Value, json};
 

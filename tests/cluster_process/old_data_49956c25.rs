@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use reqwest::Method;
 use serde_json::{Value, json};
 

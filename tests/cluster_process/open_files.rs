@@ -39,7 +39,7 @@ fn log_files(node: &Member) -> BTreeSet<std::path::PathBuf> {
 
 #[apply(concurrent_test!)]
 async fn idle_connections_do_not_exhaust_the_file_descriptors_that_storage_needs() {
-    quorate::host::files::raise_limit();
+    quorate::internals::host::files::raise_limit();
     let mut settings = Settings::flags(&["--snapshot-log-bytes", "512KiB"]);
     settings.prelude = Some(FEW_FILES.into());
     let mut cluster = Cluster::start(&settings).await;

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use quorate::tls::{CertificateAuthority, ClientTls};
+use quorate::internals::tls::{CertificateAuthority, ClientTls};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::encryption::source;
@@ -130,7 +130,8 @@ async fn sighup_reloads_certificates_and_terminates_no_node_even_during_startup(
 
     let metrics = node.http().get(node.url("/metrics")).send().await.unwrap().text().await.unwrap();
     let expires = metrics.lines().find_map(|line| line.strip_prefix("quorate_certificate_expires_timestamp_seconds "));
-    let days = (expires.unwrap().parse::<u64>().unwrap() - quorate::clock::wall().get() / 1_000) / (24 * 60 * 60);
+    let days =
+        (expires.unwrap().parse::<u64>().unwrap() - quorate::internals::clock::wall().get() / 1_000) / (24 * 60 * 60);
     assert!((99..=101).contains(&days), "the root expires first, not in {days} days");
     assert!(node.terminate().await.success());
 }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate::workload::RecordingProtocol;
+use quorate::internals::workload::RecordingProtocol;
 use tokio::time::Instant;
 
 use crate::cluster_process::crashes::{RESUME_SLACK, RESUME_WITHIN};

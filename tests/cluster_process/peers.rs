@@ -6,8 +6,8 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::api::model::MemberInfo;
-use quorate::tls::ClientTls;
+use quorate::internals::tls::ClientTls;
+use quorate::wire::MemberInfo;
 use serde_json::{Map, Value, json};
 use tokio::time::{Instant, sleep};
 

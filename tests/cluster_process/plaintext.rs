@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use quorate::api::model::{AlarmInfo, AlarmsReply};
-use quorate::backup::seal::Identities;
+use quorate::internals::backup::seal::Identities;
+use quorate::wire::{AlarmInfo, AlarmsReply};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::encryption::source;

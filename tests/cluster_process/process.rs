@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
-use quorate::api::model::{NodeRole, StatusReply};
-use quorate::tls::ClientTls;
+use quorate::internals::tls::ClientTls;
+use quorate::wire::{NodeRole, StatusReply};
 use tempfile::TempDir;
 use tokio::time::{Instant, sleep};
 
@@ -270,7 +270,7 @@ pub(crate) fn http() -> reqwest::Client {
 
 /// A builder for an HTTP client without a proxy. It skips the system's root certificates, which are slow to load.
 pub(crate) fn client_builder() -> reqwest::ClientBuilder {
-    quorate::tls::install();
+    quorate::internals::tls::install();
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
 

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use quorate::node::Directory;
+use quorate::internals::node::Directory;
 use serde_json::Value;
 use tonic::Code;
 

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::api::model::{OutcomeKind, Problem, PutReply};
+use quorate::wire::{OutcomeKind, Problem, PutReply};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate::api::model::{MemberInfo, NodeRole};
+use quorate::wire::{MemberInfo, NodeRole};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 

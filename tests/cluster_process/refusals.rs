@@ -3,7 +3,7 @@
 use std::fs;
 use std::net::TcpListener;
 
-use quorate::codec::framed;
+use quorate::internals::codec::framed;
 
 use crate::cluster_process::process::{Cluster, Member, Settings, address, files, http};
 

@@ -2,12 +2,16 @@
 //!
 //! A client usually stays with one node, even an isolated one, because that is where a stale read would come from. The
 //! history ends with a linearizable read of every key at every node, so that no lost write goes unnoticed.
-//! `quorate::workload` does the recording and checking.
+//! `quorate::internals::workload` does the recording and checking.
 
 use std::time::Duration;
 
-use quorate::workload::history::{self, Action, Answer, Consistency, Get, GetResponse, Operation, Outcome, Violation};
-use quorate::workload::{Credentials, LastAcknowledged, RATE_MAX, Recording, RecordingConfig, RecordingProtocol};
+use quorate::internals::workload::history::{
+    self, Action, Consistency, Get, GetResponse, Operation, Outcome, Response, Violation,
+};
+use quorate::internals::workload::{
+    Credentials, LastAcknowledged, RATE_MAX, Recording, RecordingConfig, RecordingProtocol,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -63,7 +67,7 @@ impl Registers {
         endpoints: &[String],
         adapt: fn(RecordingConfig) -> RecordingConfig,
     ) -> Self {
-        let (sink, mut notes) = mpsc::channel(quorate::workload::NOTES_MAX);
+        let (sink, mut notes) = mpsc::channel(quorate::internals::workload::NOTES_MAX);
         let config = RecordingConfig {
             endpoints: endpoints.to_vec(),
             clients: CLIENTS * endpoints.len(),
@@ -135,7 +139,7 @@ impl Registers {
             called,
             returned: Some(self.recording.elapsed()),
             action: Action::Get(Get { key, ..Get::default() }),
-            outcome: Outcome::Done(Answer::Get(GetResponse { revision, record, staleness_ms: None })),
+            outcome: Outcome::Done(Response::Get(GetResponse { revision, record, staleness_ms: None })),
         });
     }
 
@@ -171,6 +175,6 @@ impl Registers {
         let writes = operations.iter().filter(|operation| operation.action.writes()).count();
         assert!(newest > 50 && stale > 0 && writes > 50, "too few operations to tell: {newest}, {stale}, {writes}");
         operations.extend(self.injected);
-        history::judge(&operations).into_result()
+        history::check_history(&operations).into_result()
     }
 }

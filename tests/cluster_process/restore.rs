@@ -8,19 +8,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
 use std::time::Duration;
 
-use quorate::api::model::NodeRole;
-use quorate::backup::catalogue::Catalogue;
-use quorate::backup::layout::Layout;
-use quorate::backup::seal::{Identities, Recipients};
-use quorate::backup::segment::StateMark;
-use quorate::backup::transfer::{store_entries, store_snapshot};
-use quorate::backup::{marker, target};
-use quorate::clock;
-use quorate::state::command::{Command, Operation};
-use quorate::state::snapshot::{SnapshotMeta, SnapshotReader, inspect};
-use quorate::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp, load};
-use quorate::storage::MemoryEngine;
+use quorate::internals::backup::catalogue::Catalogue;
+use quorate::internals::backup::layout::Layout;
+use quorate::internals::backup::seal::{Identities, Recipients};
+use quorate::internals::backup::segment::StateMark;
+use quorate::internals::backup::transfer::{store_entries, store_snapshot};
+use quorate::internals::backup::{marker, target};
+use quorate::internals::clock;
+use quorate::internals::state::command::{Command, Operation};
+use quorate::internals::state::snapshot::{SnapshotMeta, SnapshotReader, inspect};
+use quorate::internals::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp, load};
+use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, WallTime};
+use quorate::wire::NodeRole;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
@@ -241,7 +241,7 @@ async fn a_point_in_time_restore_excludes_later_writes() {
 
 /// RFC 3339, in UTC.
 fn humantime(time: WallTime) -> String {
-    quorate::backup::plan::rfc3339(time)
+    quorate::internals::backup::plan::rfc3339(time)
 }
 
 /// After a kill at any moment the command resumes, and no node starts in the unfinished directory.

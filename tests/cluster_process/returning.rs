@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::api::model::{MemberInfo, MemberRole};
+use quorate::wire::{MemberInfo, MemberRole};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::crashes::WRITERS;

@@ -7,12 +7,12 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use quorate::api::model::{NodeRole, StatusReply};
-use quorate::backup::layout::cluster_name;
-use quorate::backup::plan::rfc3339;
-use quorate::backup::seal::Identities;
-use quorate::clock;
+use quorate::internals::backup::layout::cluster_name;
+use quorate::internals::backup::plan::rfc3339;
+use quorate::internals::backup::seal::Identities;
+use quorate::internals::clock;
 use quorate::types::{ClusterId, WallTime};
+use quorate::wire::{NodeRole, StatusReply};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 

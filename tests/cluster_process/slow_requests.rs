@@ -3,8 +3,8 @@
 #[cfg(target_os = "linux")]
 use std::time::Duration;
 
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::{PutRequest, PutResponse};
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::{PutRequest, PutResponse};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Endpoint;

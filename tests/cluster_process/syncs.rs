@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use quorate::api::model::{Record, WatchEvent, WatchMessage};
-#[cfg(target_os = "linux")]
-use quorate::api::model::{SyncDeclaration, SyncPart};
-use quorate::backup::seal::{Identities, Recipients};
 use quorate::client::{Client, Expiry, ListOptions, ReadOptions, WatchOptions, WriteOptions};
+use quorate::internals::backup::seal::{Identities, Recipients};
 use quorate::types::{Key, KeyRange, LeaseId, Selector};
+use quorate::wire::{Record, WatchEvent, WatchMessage};
+#[cfg(target_os = "linux")]
+use quorate::wire::{SyncDeclaration, SyncPart};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 

@@ -2,9 +2,9 @@
 
 use std::io;
 
-use quorate::api::model::{ClusterReply, StatusReply};
-use quorate::tls::{CertificateAuthority, ClientTls, IssuedCertificate, NodeTls, TlsFiles};
-use quorate::workload::Credentials;
+use quorate::internals::tls::{CertificateAuthority, ClientTls, IssuedCertificate, NodeTls, TlsFiles};
+use quorate::internals::workload::Credentials;
+use quorate::wire::{ClusterReply, StatusReply};
 use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{CertificateParams, DnType, Issuer, KeyPair, SanType, date_time_ymd};
 use tempfile::TempDir;
@@ -234,7 +234,7 @@ async fn claim_to_lead(caller: &ClientTls, from: u64, to: &StatusReply) -> io::R
     stream.read_u64().await?;
     // A Raft message: two format bytes, (cluster, sender, recipient), the append tag, the vote, and no entries.
     let message = ([2_u8, 0], (to.cluster_id, from, to.id), 0_u8, (LATE_TERM, from, true), [0_u8; 3]);
-    let message = postcard::to_stdvec(&message).unwrap();
+    let message = postcard::to_vec(&message).unwrap();
     stream.write_u32(message.len() as u32).await?;
     stream.write_all(&message).await?;
     stream.flush().await?;

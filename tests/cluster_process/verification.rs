@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::config::KeyFrom;
-use quorate::encryption::{KEYRING, Keyring};
-use quorate::node::DifferenceReport;
-use quorate::storage::{Engine, Order, Scan, SledConfig, Write};
+use quorate::internals::config::KeyFrom;
+use quorate::internals::encryption::{KEYRING, Keyring};
+use quorate::internals::node::DifferenceReport;
+use quorate::internals::storage::{Order, Scan, SledConfig, Write};
 use quorate::types::WallTime;
 use quorate::wire::{ReplicaInfo, ReplicaState, VerifyReply};
 use serde_json::{Value, json};
@@ -116,16 +116,13 @@ async fn plant(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
     plant_and_start(node, change);
 }
 
-#[allow(deprecated, reason = "only these engines take a keyring")]
 fn plant_and_start(node: &mut Member, change: fn(Bytes, Bytes) -> Option<Write>) {
-    use quorate::storage::{EncryptedEngine, SledEngine};
-    let (state, config) = (node.dir.join("state/1"), SledConfig::default());
-    let engine: Box<dyn Engine> = if node.dir.join(KEYRING).exists() {
+    let keyring = node.dir.join(KEYRING).exists().then(|| {
         let masters = source(1).parse::<KeyFrom>().unwrap().0.read_for(&node.dir).unwrap();
-        Box::new(EncryptedEngine::open(&state, &config, Arc::new(Keyring::open(&node.dir, &masters).unwrap())).unwrap())
-    } else {
-        Box::new(SledEngine::open(&state, &config).unwrap())
-    };
+        Arc::new(Keyring::open(&node.dir, &masters).unwrap())
+    });
+    let engine =
+        quorate::internals::harness::open_store(&node.dir.join("state/1"), &SledConfig::default(), keyring).unwrap();
     let all =
         Scan { start: Unbounded, end: Unbounded, order: Order::Ascending, limit: usize::MAX, bytes_max: usize::MAX };
     let writes: Vec<Write> = engine.scan(all).unwrap().into_iter().filter_map(|(key, row)| change(key, row)).collect();
@@ -158,7 +155,7 @@ async fn with_wrong_value(mut cluster: Cluster) -> (Cluster, usize) {
 fn use_up_repairs(node: &Member) -> std::path::PathBuf {
     let earlier = node.dir.join("diverged");
     for at in 1..=3 {
-        let repaired_at = Some(quorate::clock::wall());
+        let repaired_at = Some(quorate::internals::clock::wall());
         let report = DifferenceReport { detected_at: WallTime::new(at), repaired_at, ..DifferenceReport::default() };
         fs::create_dir_all(earlier.join(at.to_string())).unwrap();
         fs::write(earlier.join(format!("{at}/report.json")), serde_json::to_vec(&report).unwrap()).unwrap();

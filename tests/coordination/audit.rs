@@ -1,6 +1,6 @@
 //! The audit log records all admin requests, key access that matches a rule, and no secrets.
 
-use quorate::audit::{ChainVerifier, Record};
+use quorate::internals::audit::{ChainVerifier, Record};
 use serde_json::{Value, json};
 
 use crate::coordination::users::{ask, node_with_auth, user};

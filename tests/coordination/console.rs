@@ -7,7 +7,7 @@ use reqwest::{Client, Method, Response};
 use crate::support;
 
 async fn send(method: Method, url: String, headers: &[(&str, &str)]) -> Response {
-    quorate::tls::install();
+    quorate::internals::tls::install();
     let client =
         Client::builder().no_proxy().tls_certs_only([]).redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let request =

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate::client::{Etcd, EtcdChange};
 use serde_json::{Value, json};
 
 use crate::fake::{Reaction, Request, Server};
@@ -138,31 +137,4 @@ async fn an_import_without_a_terminal_reports_each_time_it_catches_up_with_etcd(
         reported.unwrap().unwrap(),
         [5, 6].map(|at| Some(format!("quorate: caught up with revision {at} of etcd")))
     );
-}
-
-#[apply(concurrent_test!)]
-async fn a_watch_with_an_expired_token_authenticates_again_once() {
-    for first_valid_token in [2, 3] {
-        let issued = AtomicU64::new(0);
-        let server = Server::start(move |_, request| {
-            if request.target == "/v3/auth/authenticate" {
-                return answer(
-                    json!({ "token": issued.fetch_add(1, Ordering::SeqCst).to_string() }).to_string(),
-                    false,
-                );
-            }
-            let result = if issued.load(Ordering::SeqCst) < first_valid_token {
-                json!({ "created": true, "canceled": true, "cancel_reason": "etcdserver: invalid auth token" })
-            } else {
-                json!({ "events": [{ "kv": kv("a", "1", 6, 0) }] })
-            };
-            answer(format!("{}\n", json!({ "result": result })), true)
-        });
-        let etcd = Etcd::open(&server.url, None, Some(("root".to_owned(), "password".to_owned()))).await.unwrap();
-        let changes = etcd.changes(5).next().await;
-        match first_valid_token {
-            2 => assert_eq!(changes.unwrap(), [EtcdChange::Put("a".into(), "1".into())]),
-            _ => assert!(changes.unwrap_err().to_string().contains("invalid auth token")),
-        }
-    }
 }

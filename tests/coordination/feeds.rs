@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use quorate::api::model::SyncState;
+use quorate::wire::SyncState;
 use ring::hmac;
 use serde_json::{Value, json};
 

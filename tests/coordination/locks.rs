@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate::api::model::{Code, LockReply};
 use quorate::client::Error;
 use quorate::types::LeaseId;
+use quorate::wire::{Code, LockReply};
 use serde_json::{Value, json};
 
 use crate::coordination::{client, key};

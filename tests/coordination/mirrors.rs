@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Child, Command};
 
-use quorate::state::MirrorChange;
+use quorate::internals::state::MirrorChange;
 use serde_json::json;
 
 use crate::coordination::syncs::{add, caught_up, equal, pairs, syncs, until};
@@ -128,7 +128,7 @@ async fn a_periodic_mirror_applies_changes_once_per_period() {
     let (there, http) = (Http::new(&source.url), Http::new(&here.url));
     cli_output(&http, &format!("sync add k --from {} --data k/ --period 1s", source.url));
     caught_up(&http, &there).await;
-    let began = quorate::clock::now();
+    let began = quorate::internals::clock::now();
     for value in ["1", "2", "3"] {
         there.put("k/1", value).await;
         equal((&there, "k/"), (&http, "k/")).await;
@@ -146,7 +146,7 @@ async fn scheduled_verification_does_not_count_a_pending_change_as_a_difference(
         json!({ "source": [source.url], "data": [{ "from": "k/" }], "period_ms": 1_000, "verify_ms": 1_000 });
     let (declaration, prefixes) = (declared.to_string().into(), vec!["k/".into()]);
     let add = MirrorChange::Add { name: "k".into(), declaration, prefixes, is_paused: false, overwrites: false };
-    here.node.change_mirrors(add, quorate::clock::now() + PATIENCE).await.unwrap();
+    here.node.change_mirrors(add, quorate::internals::clock::now() + PATIENCE).await.unwrap();
     let first = caught_up(&http, &there).await.compared.unwrap();
     let next = until("it is compared again", async || {
         there.put("k/1", there.revision().await.to_string()).await;

@@ -7,7 +7,7 @@ use crate::http::{Http, header};
 use crate::support;
 
 fn document() -> Value {
-    serde_json::from_slice(&quorate::api::openapi_json()).unwrap()
+    serde_json::from_slice(&quorate::internals::api::openapi_json()).unwrap()
 }
 
 /// The path, the method and the description of every operation.

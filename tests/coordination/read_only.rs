@@ -1,6 +1,6 @@
 //! Transactions that only read: served without a log entry, and authorized like any other.
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use serde_json::{Value, json};
 
 use crate::coordination::syncs::until;

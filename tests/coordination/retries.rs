@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate::api::model::Code;
 use quorate::client::{Error, Precondition, ReadOptions, WriteOptions};
 use quorate::types::Revision;
+use quorate::wire::Code;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

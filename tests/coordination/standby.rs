@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use futures::future::join_all;
-use quorate::state::UserChange;
+use quorate::internals::state::UserChange;
 use serde_json::{Value, json};
 
 use crate::coordination::mirrors::run_cli;
@@ -232,7 +232,10 @@ async fn ten_thousand_users_are_copied_in_few_commands_and_so_is_a_revocation() 
     for first in (2..10_000).step_by(100) {
         let create = |number: usize| {
             let (name, password) = (format!("user-{number}"), Some("h".repeat(200)));
-            source.change_users(UserChange::SetUser { name, roles: None, password }, quorate::clock::now() + PATIENCE)
+            source.change_users(
+                UserChange::SetUser { name, roles: None, password },
+                quorate::internals::clock::now() + PATIENCE,
+            )
         };
         join_all((first..10_000).take(100).map(create)).await.into_iter().for_each(Result::unwrap);
     }

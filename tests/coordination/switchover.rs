@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use quorate::api::model::SyncState;
-use quorate::state::{MirrorChange, MirrorProgress, MirrorStep};
+use quorate::internals::state::{MirrorChange, MirrorProgress, MirrorStep};
 use quorate::types::{ClusterId, Revision};
+use quorate::wire::SyncState;
 use serde_json::{Value, json};
 
 use crate::coordination::mirrors::{await_sync_error, cli_output, run_cli};
@@ -57,7 +57,7 @@ impl Pair {
     /// Marks the mirror as switching without the usual checks, as if a previous leader had begun the switchover.
     async fn inherit_switch(&self) {
         let switch = MirrorChange::Switch { name: "k".into() };
-        self.mirror.node.change_mirrors(switch, quorate::clock::now() + PATIENCE).await.unwrap();
+        self.mirror.node.change_mirrors(switch, quorate::internals::clock::now() + PATIENCE).await.unwrap();
     }
 
     async fn follows_again(&self) {
@@ -250,7 +250,7 @@ async fn a_promotion_warns_if_the_source_was_lost_before_its_leases_were_recorde
     let was = pair.mirror.node.mirrors().get("old").unwrap().progress.clone();
     let now = MirrorProgress { source: Some(ClusterId::new(1)), revision: Revision::new(5), comparing: None };
     let take = MirrorChange::Take { name: "old".into(), was, steps: vec![MirrorStep { now, writes: Vec::new() }] };
-    pair.mirror.node.change_mirrors(take, quorate::clock::now() + PATIENCE).await.unwrap();
+    pair.mirror.node.change_mirrors(take, quorate::internals::clock::now() + PATIENCE).await.unwrap();
     assert!(cli_output(&pair.here, "sync promote old").contains("may not expire"));
 }
 

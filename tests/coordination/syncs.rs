@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::api::model::{Record, SyncInfo, SyncState, SyncsReply};
+use quorate::wire::{Record, SyncInfo, SyncState, SyncsReply};
 use serde_json::json;
 
 use crate::http::{Http, Refused, refused};
@@ -27,19 +27,22 @@ pub(crate) async fn pairs(http: &Http, prefix: &str) -> Vec<(String, String)> {
 }
 
 pub(crate) async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = quorate::clock::now() + PATIENCE;
+    let deadline = quorate::internals::clock::now() + PATIENCE;
     loop {
         if let Some(found) = look().await {
             return found;
         }
-        assert!(quorate::clock::now() < deadline, "{what} within {PATIENCE:?}");
+        assert!(quorate::internals::clock::now() < deadline, "{what} within {PATIENCE:?}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits for the newest format level. A new cluster raises its level only after it has started serving.
 pub(crate) async fn newest_level(node: &support::TestNode) {
-    node.node.raise_level(quorate::state::Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
+    node.node
+        .raise_level(quorate::internals::state::Level::NEWEST, quorate::internals::clock::now() + PATIENCE)
+        .await
+        .unwrap();
 }
 
 /// Waits for an alarm of a node, and returns its detail.

@@ -7,7 +7,7 @@ mod patches;
 
 use std::time::Duration;
 
-use quorate::api::openapi_json;
+use quorate::internals::api::openapi_json;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use quorate::api::model::{Record, WatchEvent, WatchMessage};
 use quorate::client::{WatchOptions, WriteOptions};
 use quorate::types::{KeyRange, Revision, Selector};
+use quorate::wire::{Record, WatchEvent, WatchMessage};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 

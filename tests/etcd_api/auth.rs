@@ -6,11 +6,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::try_join_all;
-use quorate::etcd_proto::authpb::permission::Type;
-use quorate::etcd_proto::authpb::{Permission, UserAddOptions};
-use quorate::etcd_proto::{Client, etcdserverpb as pb};
-use quorate::node::Node;
-use quorate::state::{Level, Token, UserChange};
+use quorate::internals::etcd_proto::authpb::permission::Type;
+use quorate::internals::etcd_proto::authpb::{Permission, UserAddOptions};
+use quorate::internals::etcd_proto::{Client, etcdserverpb as pb};
+use quorate::internals::node::Node;
+use quorate::internals::state::{Level, Token, UserChange};
 use quorate::types::WallTime;
 use serde_json::{Value, json};
 use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
@@ -289,7 +289,8 @@ async fn any_number_of_sign_ins_through_any_node_evicts_no_token() {
 
     // Exceed the per-user token limit with tokens that all expire later than the shared sign-in token.
     let node = &cluster.nodes[0].node;
-    let expires = Some(WallTime::new(quorate::clock::wall().get() + Duration::from_hours(7 * 24).as_millis() as u64));
+    let expires =
+        Some(WallTime::new(quorate::internals::clock::wall().get() + Duration::from_hours(7 * 24).as_millis() as u64));
     let add = |number: u8| {
         let token = Token { user: "bob".into(), digest: [number; 32], expires, note: String::new() };
         node.change_users(UserChange::AddToken { id: format!("t{number}"), token }, Node::deadline_in(PATIENCE))

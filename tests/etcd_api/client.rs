@@ -1,8 +1,8 @@
 //! The gRPC calls that most tests of this program need.
 
 use bytes::Bytes;
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::{PutRequest, PutResponse, RangeRequest, RangeResponse};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::etcd_proto::{Client, etcdserverpb as pb};
+use quorate::internals::etcd_proto::{Client, etcdserverpb as pb};
 use tonic::Code::{FailedPrecondition, InvalidArgument, NotFound, PermissionDenied};
 use tonic::Status;
 

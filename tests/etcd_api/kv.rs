@@ -4,16 +4,16 @@ mod limits;
 mod revisions;
 mod scale;
 
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use quorate::etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use quorate::etcd_proto::etcdserverpb::request_op::Request;
-use quorate::etcd_proto::etcdserverpb::response_op::Response;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use quorate::internals::etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use quorate::internals::etcd_proto::etcdserverpb::request_op::Request;
+use quorate::internals::etcd_proto::etcdserverpb::response_op::Response;
+use quorate::internals::etcd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, Compare, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
-use quorate::etcd_proto::mvccpb::KeyValue;
+use quorate::internals::etcd_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -379,7 +379,10 @@ async fn permissions_cover_both_branches_and_a_denied_request_takes_no_revision(
     let (node, anonymous) = start().await;
     let http = Http::new(&node.url);
     node.node
-        .raise_level(quorate::state::Level::NEWEST, quorate::clock::now() + crate::support::PATIENCE)
+        .raise_level(
+            quorate::internals::state::Level::NEWEST,
+            quorate::internals::clock::now() + crate::support::PATIENCE,
+        )
         .await
         .unwrap();
     let token_of = |reply: Value| reply["token"].as_str().unwrap().to_owned();

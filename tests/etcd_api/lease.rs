@@ -1,13 +1,13 @@
 //! etcd's Lease service, through gRPC, and its leases through HTTP.
 
 use futures::{TryStreamExt, future, stream};
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, PutResponse,
 };
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use quorate::types::{Key, LeaseId};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
@@ -127,7 +127,7 @@ async fn a_negative_or_very_large_lease_id_needs_format_level_9() {
     }
     assert_eq!(node.node.format_levels().level, Level::FIRST);
     ask(&http, "none", "POST", "/v1/leases", request("9007199254740991")).await;
-    node.node.raise_level(Level::NEWEST, quorate::clock::now() + support::PATIENCE).await.unwrap();
+    node.node.raise_level(Level::NEWEST, quorate::internals::clock::now() + support::PATIENCE).await.unwrap();
     ask(&http, "none", "POST", "/v1/leases", request("-31")).await;
 }
 
@@ -138,7 +138,9 @@ async fn leases_survive_a_failover_and_each_expires_at_a_separate_revision() {
     let client = connect(&cluster.nodes[(leader + 1) % 3].url);
     grant(&client, -1, 600).await.unwrap();
     let mut watches = Watches::open(&client).await;
-    watches.create(quorate::etcd_proto::etcdserverpb::WatchCreateRequest { filters: vec![0], ..under("p") }).await;
+    watches
+        .create(quorate::internals::etcd_proto::etcdserverpb::WatchCreateRequest { filters: vec![0], ..under("p") })
+        .await;
     let hold = async |id: i64| {
         grant(&client, id, 4).await.unwrap();
         future::join(attach(&client, &format!("p/{id}/a"), id), attach(&client, &format!("p/{id}/b"), id)).await;

@@ -1,12 +1,12 @@
 //! etcd's Lock and Election services, through gRPC, and their locks through HTTP and etcd's client-side recipe.
 
 use futures::stream;
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::v3electionpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
     ResignRequest, ResignResponse,
 };
-use quorate::etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use quorate::internals::etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use futures::{TryStreamExt, stream};
-use quorate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
-use quorate::etcd_proto::{Client, etcdserverpb as pb};
-use quorate::node::Node;
+use quorate::internals::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use quorate::internals::etcd_proto::{Client, etcdserverpb as pb};
+use quorate::internals::node::Node;
 use quorate::types::Revision;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -132,7 +132,7 @@ async fn a_snapshot_has_the_framing_of_etcd_and_can_be_restored() {
         assert!(output.status.success(), "{command}: {output:?}");
     }
     let restored = std::fs::read_dir(directory.join("new/snapshots")).unwrap().next().unwrap().unwrap().path();
-    assert_eq!(quorate::state::snapshot::verify(&restored).unwrap().keys, 1);
+    assert_eq!(quorate::internals::state::snapshot::verify(&restored).unwrap().keys, 1);
 
     *file.last_mut().unwrap() ^= 1;
     for corrupt in [&file[..], &file[..file.len() - 1]] {

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
 
 use futures::{StreamExt as _, stream};
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::authpb::{Permission, Role, User};
-use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::etcd_proto::etcdserverpb::*;
-use quorate::etcd_proto::mvccpb::KeyValue;
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::authpb::{Permission, Role, User};
+use quorate::internals::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::internals::etcd_proto::etcdserverpb::*;
+use quorate::internals::etcd_proto::mvccpb::KeyValue;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use quorate::etcd_proto::etcdserverpb::{MemberRemoveRequest, RangeRequest, RangeResponse, WatchCreateRequest};
-use quorate::raft::Timers;
+use quorate::internals::etcd_proto::etcdserverpb::{
+    MemberRemoveRequest, RangeRequest, RangeResponse, WatchCreateRequest,
+};
+use quorate::internals::raft::Timers;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -2,8 +2,10 @@
 
 use futures::{TryStreamExt, stream};
 use prost::Message;
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::{CompactionRequest, RangeRequest, RangeResponse, RangeStreamResponse};
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::{
+    CompactionRequest, RangeRequest, RangeResponse, RangeStreamResponse,
+};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status, Streaming};
 

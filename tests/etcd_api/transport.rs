@@ -8,15 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, future, stream};
 use prost::Message;
-use quorate::api::{Api, ApiConfig, ApiMetrics};
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::internals::etcd_proto::etcdserverpb::{
     AuthUserAddRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use quorate::raft::Timers;
-use quorate::state::Level;
-use quorate::tls::{CertificateAuthority, ClientTls, NodeTls, TlsFiles};
+use quorate::internals::raft::Timers;
+use quorate::internals::state::Level;
+use quorate::internals::tls::{CertificateAuthority, ClientTls, NodeTls, TlsFiles};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -83,7 +82,7 @@ fn put_frame() -> Vec<u8> {
 }
 
 pub(crate) fn http2() -> reqwest::ClientBuilder {
-    quorate::tls::install();
+    quorate::internals::tls::install();
     reqwest::Client::builder().no_proxy().tls_certs_only([]).http2_prior_knowledge()
 }
 
@@ -254,7 +253,7 @@ async fn below_format_level_9_the_grpc_error_names_the_command_that_raises_the_l
     let text = "quorate: the cluster is at format level 1, and this request needs level 9; raise it with 'quorate level raise'";
     assert_error(put(&client, "a", "1").await, Code::FailedPrecondition, text);
     assert_eq!((node.node.format_levels().level, node.node.revision().get()), (Level::FIRST, 0));
-    node.node.raise_level(Level::NEWEST, quorate::clock::now() + PATIENCE).await.unwrap();
+    node.node.raise_level(Level::NEWEST, quorate::internals::clock::now() + PATIENCE).await.unwrap();
     put(&client, "a", "1").await.unwrap();
 }
 
@@ -325,7 +324,6 @@ async fn calls_are_authenticated_audited_and_counted() {
 }
 
 #[apply(current_thread_test!)]
-#[allow(deprecated, reason = "a second front end for a running node")]
 async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused() {
     let (node, dir) = (support::single_node().await, tempfile::tempdir().unwrap());
     enable_auth(&node.url).await;
@@ -340,10 +338,9 @@ async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused()
     let files = TlsFiles { certificate, key, authority: authority.clone(), clients: Some(authority.clone()) };
     let (listener, stop) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), CancellationToken::new());
     let address = listener.local_addr().unwrap();
-    let api =
-        Api::new(node.node.clone(), ApiConfig::default(), ApiMetrics::register(&mut Default::default()), String::new);
+    let api = quorate::internals::harness::api(node.node.clone(), Default::default(), None);
     let tls = NodeTls::open(files, "n1", false).unwrap();
-    let serving = tokio::spawn(quorate::api::serve_with(Some(tls), listener, api, stop.clone()));
+    let serving = tokio::spawn(quorate::internals::listener::serve_with(Some(tls), listener, api, stop.clone()));
     for (user, status) in [("root", ""), ("nobody", "7")] {
         let issued = ca.client(&user.parse().unwrap(), 1).unwrap();
         let (certificate, key) = (save(user, &issued.certificate), save("user.key", &issued.key));

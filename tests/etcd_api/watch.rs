@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::channel::mpsc;
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use quorate::internals::etcd_proto::etcdserverpb::{
     CompactionRequest, CompactionResponse, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
     WatchResponse,
 };
-use quorate::etcd_proto::mvccpb::{Event, KeyValue};
-use quorate::node::Node;
-use quorate::state::Level;
+use quorate::internals::etcd_proto::mvccpb::{Event, KeyValue};
+use quorate::internals::node::Node;
+use quorate::internals::state::Level;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
@@ -407,7 +407,7 @@ async fn pipelined_requests_at_a_follower_are_authorized_and_answered_in_order()
     let token = add_user(&http, &root, "ada", &[("watch", "a/")]).await;
     let admin = with_token(&connect(&cluster.nodes[leader].url), &root);
     let follower = &cluster.nodes[(leader + 1) % 3];
-    follower.node.catch_up(quorate::clock::now() + PATIENCE).await;
+    follower.node.catch_up(quorate::internals::clock::now() + PATIENCE).await;
     let mut watches = Watches::open(&with_token(&connect(&follower.url), &token)).await;
     let before = put(&admin, "a/1", "before").await.unwrap().header.unwrap().revision;
     let mut expected = Vec::new();

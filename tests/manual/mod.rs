@@ -13,7 +13,7 @@ mod site;
 
 use std::path::Path;
 
-use quorate::backup::seal::Identities;
+use quorate::internals::backup::seal::Identities;
 
 use crate::manual::pages::Block;
 
@@ -116,16 +116,16 @@ fn a_path_or_host_outside_the_sandbox_is_detected() {
 }
 
 #[apply(concurrent_test!)]
-#[allow(deprecated, reason = "the only public way to the parser of settings")]
 fn every_block_of_settings_parses() {
     let folder = tempfile::tempdir().unwrap();
     let recipient = Identities::generate_into(&folder.path().join("key.txt")).unwrap().to_string();
     let blocks = pages::blocks(&["toml"]);
     assert!(blocks.len() >= 3, "the manual has too few toml blocks");
     for block in blocks {
-        if let Err(error) =
-            quorate::config::Settings::from_toml(&block.text.replace("age1...", &recipient), Path::new(&block.page))
-        {
+        if let Err(error) = quorate::internals::harness::parse_settings(
+            &block.text.replace("age1...", &recipient),
+            Path::new(&block.page),
+        ) {
             panic!("{error}: {block:#?}");
         }
     }

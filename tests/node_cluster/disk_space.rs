@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use quorate::transport::{BoxFuture, Channel};
+use quorate::internals::transport::{BoxFuture, Channel};
 use quorate::types::Selector;
 
 use super::*;
@@ -33,7 +33,7 @@ async fn until(node: &Node, wanted: impl Fn(&Result<Revision, WriteError>) -> bo
     let deadline = Node::deadline_in(PATIENCE);
     loop {
         let written = put(node, "k", "v").await;
-        if wanted(&written) || quorate::clock::now() > deadline {
+        if wanted(&written) || quorate::internals::clock::now() > deadline {
             return written;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;

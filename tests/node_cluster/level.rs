@@ -5,10 +5,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use quorate::host::SimulatedHost;
-use quorate::node::History;
-use quorate::state::{Credential, Denial, Level, Rejection, RequestId, Token, TxnReply, UserChange};
-use quorate::transport::{BoxFuture, Channel};
+use quorate::internals::host::SimulatedHost;
+use quorate::internals::node::History;
+use quorate::internals::state::{Credential, Denial, Level, Rejection, RequestId, Token, TxnReply, UserChange};
+use quorate::internals::transport::{BoxFuture, Channel};
 use quorate::types::{Selector, WallTime};
 
 use super::*;
@@ -70,7 +70,7 @@ async fn skip(time: Duration) {
 async fn until(what: &str, holds: impl Fn() -> bool) {
     let deadline = Node::deadline_in(PATIENCE);
     while !holds() {
-        assert!(quorate::clock::now() < deadline, "not in time: {what}");
+        assert!(quorate::internals::clock::now() < deadline, "not in time: {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -296,7 +296,7 @@ async fn automatic_compaction_does_not_end_open_streams() {
     let (oldest, kept) = (put(node, "k", "1").await.unwrap(), put(node, "k", "2").await.unwrap());
     put(node, "k", "3").await.unwrap();
     let later = SimulatedHost::new(0);
-    later.set_wall(WallTime::new(quorate::clock::wall().get() + HOUR.as_secs() * 1_000));
+    later.set_wall(WallTime::new(quorate::internals::clock::wall().get() + HOUR.as_secs() * 1_000));
     let later = later.enter();
     skip(HOUR).await;
     until("history is compacted", || node.status().compacted_revision == kept).await;

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate::node::{
-    Change, ChangeOptions, ChangeOutcome, ClusterStatus, Join, MemberError, MemberPatch, MemberRef, NewMember, Source,
+use quorate::internals::node::{
+    Change, ChangeOptions, ChangeOutcome, ClusterStatus, Join, MemberError, MemberPatch, MemberRef, NewMember,
+    ViewSource,
 };
 use quorate::types::NodeId;
 
@@ -102,7 +103,8 @@ impl Group {
     async fn roles(&self, at: &str) -> (BTreeSet<String>, BTreeSet<String>) {
         let members = self.node(at).cluster().await.unwrap().members;
         let (voters, learners): (Vec<_>, Vec<_>) = members.into_iter().partition(|member| member.voter);
-        let names = |some: Vec<quorate::node::MemberStatus>| some.into_iter().map(|one| one.member.name).collect();
+        let names =
+            |some: Vec<quorate::internals::node::MemberStatus>| some.into_iter().map(|one| one.member.name).collect();
         (names(voters), names(learners))
     }
 
@@ -121,7 +123,7 @@ impl Group {
                 return member.id;
             }
             // The queried node may not know the new member yet.
-            assert!(quorate::clock::now() < deadline, "{name} is no member: {members:?}");
+            assert!(quorate::internals::clock::now() < deadline, "{name} is no member: {members:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -131,7 +133,7 @@ impl Group {
         loop {
             match self.node(at).change_members(&change, options, deadline).await {
                 // A membership change that the leader started itself may still be in progress.
-                Err(MemberError::Busy) if quorate::clock::now() < deadline => {
+                Err(MemberError::Busy) if quorate::internals::clock::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
                 result => return result,
@@ -144,10 +146,10 @@ impl Group {
         let deadline = Node::deadline_in(PATIENCE);
         loop {
             let reply = self.node(at).cluster().await.unwrap();
-            if reply.source == Source::Leader {
+            if reply.source == ViewSource::Leader {
                 return reply;
             }
-            assert!(quorate::clock::now() < deadline, "no leader answers {at}: {reply:?}");
+            assert!(quorate::internals::clock::now() < deadline, "no leader answers {at}: {reply:?}");
         }
     }
 
@@ -218,7 +220,10 @@ async fn a_joining_node_is_promoted_automatically_and_can_be_demoted_promoted_an
 async fn a_dry_run_reports_the_quorum_and_changes_nothing() {
     let group = Group::form(&["n1", "n2", "n3"]).await;
     // Wait for the one entry that a new cluster writes by itself, which raises the format level.
-    until("the level to rise", || async { group.any().format_levels().level == quorate::state::Level::NEWEST }).await;
+    until("the level to rise", || async {
+        group.any().format_levels().level == quorate::internals::state::Level::NEWEST
+    })
+    .await;
     let before = group.any().status().last_log_index;
     let reply = group.change("n2", Change::Remove(NodeId::new(3)), DRY).await.unwrap();
     assert_eq!((reply.before.voters, reply.before.needed, reply.after.voters, reply.after.needed), (3, 2, 2, 2));

@@ -15,16 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::node::{
+use quorate::internals::node::{
     ArchiveConfig, Consistency, MemberPolicy, Node, NodeConfig, Origin, ReadOptions, Role, StartError, WriteError,
 };
-use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
-use quorate::state::{OpReply, Principal, StateConfig, Txn, TxnOp};
-use quorate::telemetry::Metrics;
-use quorate::transport::PeerHandler;
-use quorate::transport::listener::{self, ListenerLimits};
-use quorate::transport::metrics::TransportMetrics;
-use quorate::transport::tcp::TcpTransport;
+use quorate::internals::raft::{Engines, LogConfig, RaftConfig, Timers};
+use quorate::internals::state::{OpReply, Principal, StateConfig, Txn, TxnOp};
+use quorate::internals::telemetry::Metrics;
+use quorate::internals::transport::PeerHandler;
+use quorate::internals::transport::listener::{self, ListenerLimits};
+use quorate::internals::transport::metrics::TransportMetrics;
+use quorate::internals::transport::tcp::TcpTransport;
 use quorate::types::{Key, LeaseId, Member, Revision};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -139,7 +139,9 @@ async fn rebind(address: &str) -> TcpListener {
     loop {
         // An outgoing connection may have taken the port meanwhile.
         match TcpListener::bind(address).await {
-            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse && quorate::clock::now() < deadline => {
+            Err(error)
+                if error.kind() == std::io::ErrorKind::AddrInUse && quorate::internals::clock::now() < deadline =>
+            {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             bound => return bound.unwrap(),
@@ -172,7 +174,7 @@ async fn get(node: &Node, name: &str, consistency: Consistency) -> Option<String
 }
 
 fn logs() {
-    let _ = quorate::telemetry::init(quorate::telemetry::LogFormat::Text, "info");
+    let _ = quorate::internals::telemetry::init(quorate::internals::telemetry::LogFormat::Text, "info");
 }
 
 #[apply(concurrent_test!)]

@@ -1,6 +1,6 @@
 //! Quotas that are declared during leader changes: existing keys are counted once, and all nodes agree on the usage.
 
-use quorate::state::Quota;
+use quorate::internals::state::Quota;
 
 use super::*;
 

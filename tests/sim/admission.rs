@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::node::{Change, ChangeOptions, NewMember, Node, NodeStatus};
+use quorate::internals::node::{Change, ChangeOptions, NewMember, Node, NodeStatus};
 use quorate::types::DesiredRole;
 
 use crate::sim::invariants::Violation;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate::host::SimulatedDisk as _;
-use quorate::state::Txn;
+use quorate::internals::host::SimulatedDisk as _;
+use quorate::internals::state::Txn;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, RngExt as _};
 

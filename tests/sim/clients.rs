@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
-use quorate::state::{
+use quorate::internals::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
+use quorate::internals::state::{
     Compare, CompareOperator, CompareTarget, Principal, RangeRead, Record, RequestId, Txn, TxnOp, TxnReply,
 };
-use quorate::storage::Order;
+use quorate::internals::storage::Order;
 use quorate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 use rand::RngExt;
 use rand::rngs::SmallRng;

@@ -1,6 +1,6 @@
 //! Wall clocks jump years ahead and come back. No schedule may wait for a time that they have left behind.
 
-use quorate::node::Node;
+use quorate::internals::node::Node;
 use quorate::types::{Revision, WallTime};
 use rand::RngExt as _;
 

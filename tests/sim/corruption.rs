@@ -10,9 +10,9 @@ use std::ops::Bound::Unbounded;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::node::{Node, ReplicaState};
-use quorate::state::{Compare, CompareOperator, CompareTarget, Principal, Txn, TxnOp};
-use quorate::storage::{Engine as _, MemoryEngine, Order, Scan, Write};
+use quorate::internals::node::{Node, ReplicaState};
+use quorate::internals::state::{Compare, CompareOperator, CompareTarget, Principal, Txn, TxnOp};
+use quorate::internals::storage::{Engine as _, MemoryEngine, Order, Scan, Write};
 use quorate::types::{Key, LeaseId};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use quorate::host::{DiskSpace, SimulatedDisk};
-use quorate::raft::MemoryLog;
-use quorate::storage::{Engine as _, MemoryEngines};
+use quorate::internals::host::{DiskSpace, SimulatedDisk};
+use quorate::internals::raft::MemoryLog;
+use quorate::internals::storage::{Engine as _, MemoryEngines};
 
 use crate::sim::invariants::Violation;
 

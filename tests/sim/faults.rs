@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::node::{Change, ChangeOptions, MemberPatch, Node, Role};
-use quorate::state::{Level, Principal, Txn};
+use quorate::internals::node::{Change, ChangeOptions, MemberPatch, Node, Role};
+use quorate::internals::state::{Level, Principal, Txn};
 use quorate::types::Revision;
 
 use crate::sim::invariants::Violation;

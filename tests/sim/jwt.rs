@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use quorate::api::{JwtKeys, JwtSettings};
+use quorate::internals::api::{JwtKeys, JwtSettings};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
 

@@ -14,21 +14,21 @@ use std::time::Duration;
 
 use axum::Router;
 use parking_lot::Mutex;
-use quorate::api::{self, ApiMetrics};
-use quorate::backup::care::MaintenanceSettings;
-use quorate::backup::credentials::Credentials;
-use quorate::backup::seal::Recipients;
-use quorate::backup::settings::TargetSettings;
-use quorate::backup::target::Stores;
-use quorate::backup::verify::Level;
-use quorate::clock::Instant;
-use quorate::host::SimulatedHost;
-use quorate::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
-use quorate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
-use quorate::state::{self, StateConfig, StateMachine};
-use quorate::storage::{FaultPoint, MemoryEngines};
-use quorate::telemetry::Metrics;
-use quorate::transport::PeerHandler;
+use quorate::internals::backup::credentials::Credentials;
+use quorate::internals::backup::maintenance::MaintenanceSettings;
+use quorate::internals::backup::seal::Recipients;
+use quorate::internals::backup::settings::TargetSettings;
+use quorate::internals::backup::target::StoreProvider;
+use quorate::internals::backup::verify::Level;
+use quorate::internals::clock::Instant;
+use quorate::internals::host::SimulatedHost;
+use quorate::internals::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
+use quorate::internals::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
+use quorate::internals::state::{self, StateConfig, StateMachine};
+use quorate::internals::storage::{FaultPoint, MemoryEngines};
+use quorate::internals::telemetry::Metrics;
+use quorate::internals::transport::PeerHandler;
+use quorate::internals::{api, harness};
 use quorate::types::{Member, WallTime};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -301,9 +301,10 @@ impl Machine {
             catchup_bytes_per_second: 50 * 1024 * 1024,
             engines: Engines::Memory(self.engines.clone()),
         };
-        let stores = Stores::Given(self.store.line(self.place));
+        let stores = StoreProvider::Given(self.store.line(self.place));
         let places = settings.archive.iter().map(backup_target).collect();
-        let archive = ArchiveConfig { places, stores, declare: quorate::config::DECLARE, ..ArchiveConfig::default() };
+        let archive =
+            ArchiveConfig { places, stores, declare: quorate::internals::config::DECLARE, ..ArchiveConfig::default() };
         let policy = MemberPolicy::default();
         // Rejoining would quarantine files, but the corrupt data here is in memory.
         let rejoins = !self.is_damaged;
@@ -311,7 +312,6 @@ impl Machine {
     }
 
     /// Starts a process. Fails if the node can't be opened.
-    #[allow(deprecated, reason = "a `Server` needs real sockets")]
     pub(crate) fn boot(&mut self, now: u64, settings: &Settings, outbox: &Outbox) -> Result<(), String> {
         assert!(self.process.is_none(), "one process at a time");
         let config = self.config(settings);
@@ -322,19 +322,14 @@ impl Machine {
         let _host = self.host.enter();
         let inside = serving.as_ref().unwrap_or(&runtime).enter();
         let transport = outbox.transport(self.place);
-        let opened = match &serving {
-            Some(_) => quorate::server::simulated_node(&config, transport, runtime.handle().clone()),
-            None => quorate::server::simulated_searching_node(&config, transport, self.peers.clone())
-                .map(|node| (node.clone(), node.peer_handler())),
+        let options = harness::SimulatedOptions {
+            raft_runtime: serving.as_ref().map(|_| runtime.handle().clone()),
+            peers: if serving.is_some() { Vec::new() } else { self.peers.clone() },
+            verify: verification(),
+            read_leases: settings.read_leases,
+            local_reads: settings.local_reads[self.place],
         };
-        let (node, handler) = opened.map_err(|error| error.to_string())?;
-        node.configure_verification(verification());
-        if settings.read_leases {
-            node.enable_read_leases();
-        }
-        if settings.local_reads[self.place] {
-            node.enable_local_reads();
-        }
+        let (node, handler) = harness::node(&config, transport, options).map_err(|error| error.to_string())?;
         let metrics = Metrics::new();
         let (started, starting) = (Arc::new(Mutex::new(None)), node.clone());
         let (outcome, outside, registry) = (Arc::clone(&started), self.outside.clone(), metrics.clone());
@@ -348,12 +343,10 @@ impl Machine {
         });
         let handler = Arc::new(Advertising { handler, level: Arc::clone(&self.level) });
         let router = (self.outside.is_some() || self.is_mirrored).then(|| {
-            let metrics = Metrics::new().register(ApiMetrics::register);
-            let api = quorate::server::simulated_api(node.clone(), crate::sim::users::etcd_config(self.place), metrics);
-            api.set_jwt_keys(crate::sim::jwt::keys());
-            api::router(api)
+            let etcd = crate::sim::users::etcd_config(self.place);
+            api::router(harness::api(node.clone(), etcd, Some(crate::sim::jwt::keys())))
         });
-        let epoch = quorate::clock::now();
+        let epoch = quorate::internals::clock::now();
         drop(inside);
         let threads = LocalSet::new();
         self.process = Some(Process {
@@ -660,7 +653,7 @@ impl Machine {
         process.threads.block_on(&process.runtime, async move {
             if woke_up {
                 // After a pause the clock jumps, and overdue timers fire at once.
-                tokio::time::advance(until.saturating_duration_since(quorate::clock::now())).await;
+                tokio::time::advance(until.saturating_duration_since(quorate::internals::clock::now())).await;
             }
             tokio::time::sleep_until(until).await;
         });

@@ -2,7 +2,7 @@
 
 use std::ops::{AddAssign, Range};
 
-use quorate::telemetry::Metrics;
+use quorate::internals::telemetry::Metrics;
 use quorate::types::Term;
 
 use crate::sim::network::MachineIndex;

@@ -50,7 +50,7 @@ use machine::{DiskBehaviour, Settings};
 use measures::FastPaths;
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use world::{Failure, Options, Planted, Report, run};
 
 /// The defaults of `cargo test`. `scripts/sim` runs more.

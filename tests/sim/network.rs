@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::clock::Instant;
-use quorate::raft::types::Vote;
-use quorate::raft::vote_given;
-use quorate::transport::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
+use quorate::internals::clock::Instant;
+use quorate::internals::raft::types::Vote;
+use quorate::internals::raft::vote_given;
+use quorate::internals::transport::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, Pipe, Transport};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use tokio::sync::oneshot;
@@ -576,7 +576,7 @@ mod tests {
     /// The steps until a call with a 15-minute deadline fails, while `happens` injects faults.
     async fn ends_after(happens: fn(&mut Network, u64), is_answered: bool) -> u64 {
         let mut wire = Network::new(SmallRng::seed_from_u64(1), FINE);
-        let (line, deadline) = (wire.outbox.transport(0), quorate::clock::now() + Duration::from_mins(15));
+        let (line, deadline) = (wire.outbox.transport(0), quorate::internals::clock::now() + Duration::from_mins(15));
         let mut call = line.call("n2:1", Channel::Snapshot, Bytes::new(), deadline);
         let mut now = 0;
         loop {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use quorate::transport::{Channel, PeerHandler};
+use quorate::internals::transport::{Channel, PeerHandler};
 
 /// The peer echo request (`node::cluster::probes`). In the response, the member's newest format level follows the time.
 const TIME_QUESTION: &[u8] = &[0xF8, 1, 0, 0, 0, 0, 0, 0, 0, 0];

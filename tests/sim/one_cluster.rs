@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::node::Node;
-use quorate::state::Principal;
+use quorate::internals::node::Node;
+use quorate::internals::state::Principal;
 use quorate::types::ClusterId;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -155,7 +155,7 @@ impl Site {
             machine.within(|node, runtime| {
                 let (node, members) = (node.clone(), members.clone());
                 let request =
-                    move || quorate::server::simulated_bootstrap(node.clone(), members.clone(), ignores_silent_peers);
+                    move || quorate::internals::harness::bootstrap(node.clone(), members.clone(), ignores_silent_peers);
                 runtime.spawn(async move {
                     while !request().await {
                         tokio::time::sleep(Duration::from_millis(500)).await;
@@ -192,7 +192,7 @@ fn concurrent_bootstraps_make_one_cluster() {
             let members: BTreeMap<_, _> = places.iter().map(|at| (format!("n{}", at + 1), address(*at))).collect();
             for at in places {
                 site.machines[at].within(|node, runtime| {
-                    runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members.clone(), true));
+                    runtime.spawn(quorate::internals::harness::bootstrap(node.clone(), members.clone(), true));
                 });
             }
             site.pass_at_most([0, 2_500, 300][seed as usize % 3]);
@@ -220,7 +220,7 @@ fn nodes_that_can_not_reach_each_other_do_not_both_bootstrap() {
     let request = |site: &Site, at: MachineIndex, places: &[MachineIndex]| {
         let members = places.iter().map(|at| (format!("n{}", at + 1), address(*at))).collect();
         site.machines[at].within(|node, runtime| {
-            runtime.spawn(quorate::server::simulated_bootstrap(node.clone(), members, false));
+            runtime.spawn(quorate::internals::harness::bootstrap(node.clone(), members, false));
         });
     };
     request(&site, 0, &[0]);

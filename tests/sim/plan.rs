@@ -7,9 +7,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use quorate::node::Consistency;
-use quorate::raft::Timers;
-use quorate::state::Level;
+use quorate::internals::node::Consistency;
+use quorate::internals::raft::Timers;
+use quorate::internals::state::Level;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -2,7 +2,7 @@
 //!
 //! Leaves out: sending them (`users`), and checking the results (`invariants::access`).
 
-use quorate::state::{Grant, KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
+use quorate::internals::state::{Grant, KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

@@ -19,8 +19,8 @@ mod witness;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate::raft::Timers;
-use quorate::state::Level;
+use quorate::internals::raft::Timers;
+use quorate::internals::state::Level;
 
 use crate::sim::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
 use crate::sim::geography::{Geography, RATE_MAX, TRUE_RATE};

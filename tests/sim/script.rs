@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::node::{Consistency, Node, NodeStatus, ReadOptions, Role, WriteError};
-use quorate::state::{Principal, Rejection, StateView, Txn, TxnReply};
+use quorate::internals::node::{Consistency, Node, NodeStatus, ReadOptions, Role, WriteError};
+use quorate::internals::state::{Principal, Rejection, StateView, Txn, TxnReply};
 use tokio::sync::oneshot;
 
 use crate::sim::invariants::{Violation, is_converged};

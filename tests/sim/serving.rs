@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::clock::{self, Instant};
+use quorate::internals::clock::{self, Instant};
 use tokio::runtime::{Builder, Runtime};
 
 const TIMER_TICK: Duration = Duration::from_millis(1);

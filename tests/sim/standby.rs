@@ -11,8 +11,8 @@ use axum::body::Body;
 use futures::channel::{mpsc, oneshot};
 use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use quorate::node::{Consistency, Node, ReadOptions};
-use quorate::state::{MirrorChange, Principal, RangeRead, StateView, Txn, TxnOp};
+use quorate::internals::node::{Consistency, Node, ReadOptions};
+use quorate::internals::state::{MirrorChange, Principal, RangeRead, StateView, Txn, TxnOp};
 use quorate::types::{Key, KeyRange, LeaseId};
 use quorate::wire::SyncDeclaration;
 use serde_json::json;
@@ -112,7 +112,7 @@ async fn mirror(node: Node, add: MirrorChange, requests: Requests) {
         requests.lock().push((request, reply));
         response.map(|response| response.map_err(|_| "the machine is down".to_owned())).boxed()
     };
-    quorate::keep_mirrors(node, Arc::new(send), CancellationToken::new()).await;
+    quorate::internals::sync::keep_mirrors(node, Arc::new(send), CancellationToken::new()).await;
 }
 
 /// Serves one request of the standby. Runs on the source machine, so a crash there aborts the response.

@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use quorate::host::SimulatedDisk as _;
-use quorate::node::{Node, Role, WriteError};
-use quorate::raft::Timers;
-use quorate::state::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
+use quorate::internals::host::SimulatedDisk as _;
+use quorate::internals::node::{Node, Role, WriteError};
+use quorate::internals::raft::Timers;
+use quorate::internals::state::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
 use quorate::types::{Key, LeaseId, Selector};
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, RngExt};

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _};
-use quorate::node::{RecoverError, RecoverOptions, RecoverySource, Survivor};
-use quorate::raft::{LogConfig, LogMedium, LogRecord, LogStore, MemoryLog};
-use quorate::state::Change;
-use quorate::state::snapshot::SnapshotReader;
+use quorate::internals::node::{RecoverError, RecoverOptions, RecoverySource, Survivor};
+use quorate::internals::raft::{LogConfig, LogMedium, LogRecord, LogStore, MemoryLog};
+use quorate::internals::state::Change;
+use quorate::internals::state::snapshot::SnapshotReader;
 use quorate::types::Key;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};

@@ -11,12 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
-use quorate::api::model::SyncDeclaration;
-use quorate::host;
-use quorate::node::Node;
-use quorate::state::{MirrorChange, MirrorProgress, MirrorStep, Mirrors};
+use quorate::internals::host;
+use quorate::internals::node::Node;
+use quorate::internals::state::{MirrorChange, MirrorProgress, MirrorStep, Mirrors};
 use quorate::types::limits::KEY_BYTES_MAX;
 use quorate::types::{ClusterId, Revision};
+use quorate::wire::SyncDeclaration;
 use serde_json::json;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -70,7 +70,10 @@ pub(crate) fn missing(mirrors: &Mirrors, resumes: bool) -> Option<MirrorChange> 
 pub(crate) async fn run(node: Node, outside: Outside) {
     let sink = outside.clone();
     let sink = Arc::new(move |event| take(sink.clone(), event).boxed());
-    futures::join!(quorate::keep_feeds(node.clone(), sink, CancellationToken::new()), mirror(&node, &outside));
+    futures::join!(
+        quorate::internals::sync::keep_feeds(node.clone(), sink, CancellationToken::new()),
+        mirror(&node, &outside)
+    );
 }
 
 /// The sink. It may fail before or after storing an event.

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate::raft::LogRecord;
-use quorate::raft::types::Payload;
+use quorate::internals::raft::LogRecord;
+use quorate::internals::raft::types::Payload;
 use quorate::types::LogPosition;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 

@@ -1,7 +1,7 @@
 //! The archive is a directory, which members lose and mount again. The store reports any object without the mount.
 
-use quorate::node::{Node, WriteError};
-use quorate::state::Principal;
+use quorate::internals::node::{Node, WriteError};
+use quorate::internals::state::Principal;
 use rand::RngExt as _;
 
 use crate::sim::invariants::Violation;

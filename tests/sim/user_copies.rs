@@ -10,8 +10,8 @@ use axum::Router;
 use axum::body::Body;
 use futures::FutureExt as _;
 use futures::channel::oneshot;
-use quorate::node::Node;
-use quorate::state::{Grant, Level, MirrorChange, Token, UserChange, Users};
+use quorate::internals::node::Node;
+use quorate::internals::state::{Grant, Level, MirrorChange, Token, UserChange, Users};
 use quorate::wire::SyncDeclaration;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -70,7 +70,7 @@ async fn run_standby(node: Node, router: Router, add: MirrorChange, requests: Re
         requests.lock().push((request, reply));
         response.map(|response| response.map_err(|_| "the request was lost".to_owned())).boxed()
     };
-    quorate::keep_mirrors(node, Arc::new(send), CancellationToken::new()).await;
+    quorate::internals::sync::keep_mirrors(node, Arc::new(send), CancellationToken::new()).await;
 }
 
 /// A change at the source. A token's id is never used again.

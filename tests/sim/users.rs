@@ -16,11 +16,11 @@ use bytes::Bytes;
 use futures::stream;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-use quorate::api::model::WatchMessage;
-use quorate::node::Node;
+use quorate::internals::node::Node;
+use quorate::internals::state::{self, Level, Principal, Token, Txn, TxnOp, UserChange};
 use quorate::server::EtcdConfig;
-use quorate::state::{self, Level, Principal, Token, Txn, TxnOp, UserChange};
 use quorate::types::{Key, LeaseId, WallTime};
+use quorate::wire::WatchMessage;
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use sha2::{Digest as _, Sha256};
@@ -327,7 +327,7 @@ async fn exchange(
         return report(Received::Response { status, body });
     }
     report(Received::Response { status, body: Bytes::new() });
-    let (until, mut pending) = (quorate::clock::now() + WATCH_TIME, Vec::new());
+    let (until, mut pending) = (quorate::internals::clock::now() + WATCH_TIME, Vec::new());
     while let Ok(Some(Ok(frame))) = tokio::time::timeout_at(until, body.frame()).await {
         pending.extend_from_slice(&frame.into_data().unwrap_or_default());
         while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {

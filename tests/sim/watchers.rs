@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate::node::{KeyChange, Lost, Node, WatchSpec};
-use quorate::state::{Record, VersionedRecord};
+use quorate::internals::node::{KeyChange, Node, WatchError, WatchSpec};
+use quorate::internals::state::{Record, VersionedRecord};
 use quorate::types::{KeyRange, Revision, Selector};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -86,8 +86,8 @@ async fn receive(node: Node, wanted: WatchSpec, events: Arc<Mutex<Vec<WatchEvent
     let last = loop {
         match watcher.next().await {
             Ok(batch) => events.lock().push(WatchEvent::Changes(batch.iter().map(seen).collect(), watcher.delivered())),
-            Err(Lost::Compacted { oldest }) => break WatchEvent::Compacted(oldest),
-            Err(Lost::Failed(error)) => break WatchEvent::Failed(error.to_string()),
+            Err(WatchError::Compacted { oldest }) => break WatchEvent::Compacted(oldest),
+            Err(WatchError::Failed(error)) => break WatchEvent::Failed(error.to_string()),
         }
     };
     events.lock().push(last);

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use quorate::node::{Change, ChangeOptions, MemberRef, NewMember, Node};
+use quorate::internals::node::{Change, ChangeOptions, MemberRef, NewMember, Node};
 use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Once};
 
 use parking_lot::Mutex;
-use quorate::node::{Node, NodeStatus, Role, WriteError};
-use quorate::state::{StateMachine, Work};
+use quorate::internals::node::{Node, NodeStatus, Role, WriteError};
+use quorate::internals::state::{CheckpointWork, StateMachine};
 use quorate::types::{NodeId, Revision};
 use rand::rngs::SmallRng;
 use tempfile::TempDir;
@@ -434,7 +434,7 @@ impl World {
     /// Runs until all members have removed compacted versions, and checks that they kept the rest.
     fn remove_all(&mut self) -> Result<(), Violation> {
         let deadline = self.now + REMOVED_WITHIN;
-        let has_work = |state: StateMachine| state.checkpointer().poll_work() == Some(Some(Work::Compaction));
+        let has_work = |state: StateMachine| state.checkpointer().poll_work() == Some(Some(CheckpointWork::Compaction));
         while let Some(behind) = self.machines.iter().find(|machine| machine.states().any(has_work)) {
             if self.now >= deadline {
                 let what =
@@ -477,7 +477,7 @@ impl World {
         self.watchdog.begin_step(self.now);
         if self.options.planted == Some(Planted::SpinningTask) && self.now == FORMED {
             let spin = async {
-                let (_, mut closed) = quorate::latest_value::channel(());
+                let (_, mut closed) = quorate::internals::latest_value::channel(());
                 loop {
                     let _ = closed.changed().await;
                 }

@@ -2,7 +2,7 @@
 //!
 //! It neither retries nor follows redirects, so that tests see every response.
 
-use quorate::api::model::{Listing, Problem, PutReply, StatusReply, TxnReply};
+use quorate::wire::{Listing, Problem, PutReply, StatusReply, TxnReply};
 use reqwest::header::{HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Client, Method, Response};
 use serde_json::{Value, json};
@@ -19,7 +19,7 @@ pub(crate) type Headers<'a> = &'a [(&'a str, &'a str)];
 impl Http {
     /// A client of the node at this URL.
     pub(crate) fn new(url: &str) -> Self {
-        quorate::tls::install();
+        quorate::internals::tls::install();
         let client = Client::builder()
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()

@@ -10,12 +10,14 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate::api::{ApiConfig, JwtKeys, SetupSecret};
-use quorate::config::DECLARE;
-use quorate::node::{ArchiveConfig, Directory, Identity, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
-use quorate::raft::{Engines, LogConfig, RaftConfig, Timers};
+use quorate::internals::api::{ApiConfig, JwtKeys, SetupSecret};
+use quorate::internals::config::DECLARE;
+use quorate::internals::node::{
+    ArchiveConfig, Directory, Identity, Join, MemberPolicy, Node, NodeConfig, Origin, Role,
+};
+use quorate::internals::raft::{Engines, LogConfig, RaftConfig, Timers};
+use quorate::internals::state::{Grant, Level, Permission, StateConfig};
 use quorate::server::{AuditConfig, EtcdConfig, MemberConfig, Server};
-use quorate::state::{Grant, Level, Permission, StateConfig};
 use quorate::types::{ClusterId, Member, NodeId};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -55,12 +57,12 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     /// The index of the leader, once there is one.
     pub(crate) async fn leader(&self) -> usize {
-        let deadline = quorate::clock::now() + PATIENCE;
+        let deadline = quorate::internals::clock::now() + PATIENCE;
         loop {
             if let Some(at) = self.nodes.iter().position(|node| node.node.status().role == Role::Leader) {
                 return at;
             }
-            assert!(quorate::clock::now() < deadline, "no leader within {PATIENCE:?}");
+            assert!(quorate::internals::clock::now() < deadline, "no leader within {PATIENCE:?}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -233,9 +235,9 @@ pub(crate) fn bind() -> std::net::TcpListener {
 }
 
 async fn ready(node: &mut TestNode) {
-    let deadline = quorate::clock::now() + PATIENCE;
-    while let Err(reason) = node.node.ready(quorate::clock::now() + Duration::from_secs(1)).await {
-        assert!(quorate::clock::now() < deadline, "not ready within {PATIENCE:?}: {reason}");
+    let deadline = quorate::internals::clock::now() + PATIENCE;
+    while let Err(reason) = node.node.ready(quorate::internals::clock::now() + Duration::from_secs(1)).await {
+        assert!(quorate::internals::clock::now() < deadline, "not ready within {PATIENCE:?}: {reason}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -15,8 +15,6 @@ pub(crate) type ItemPath = Vec<String>;
 pub(crate) struct Definition {
     pub(crate) path: ItemPath,
     pub(crate) is_module: bool,
-    /// Whether it is defined in `compat`, or was reached through a name from there.
-    pub(crate) is_compat: bool,
 }
 
 pub(crate) struct Import {
@@ -143,7 +141,7 @@ impl<'a> Names<'a> {
 
     /// `pending` has the names that are being looked up, which ends a cycle of imports.
     fn resolve_from(&self, module: &[String], path: &[String], pending: &[ItemPath]) -> Vec<Definition> {
-        let module_at = |path: &[String]| vec![Definition { path: path.to_vec(), is_module: true, is_compat: false }];
+        let module_at = |path: &[String]| vec![Definition { path: path.to_vec(), is_module: true }];
         let mut found = module_at(module);
         for segment in path {
             let Some(parent) = found.iter().find(|definition| definition.is_module).cloned() else { break };
@@ -153,7 +151,6 @@ impl<'a> Names<'a> {
                 "self" => module_at(&parent.path),
                 name => self.look_up(&parent.path, name, pending),
             };
-            found.iter_mut().for_each(|definition| definition.is_compat |= parent.is_compat);
         }
         found
     }
@@ -161,7 +158,7 @@ impl<'a> Names<'a> {
     fn look_up(&self, module: &[String], name: &str, pending: &[ItemPath]) -> Vec<Definition> {
         let path = child(module, name);
         let Some(scope) = self.0.get(module) else { return Vec::new() };
-        let defined = |is_module| Definition { path: path.clone(), is_module, is_compat: path[0] == "compat" };
+        let defined = |is_module| Definition { path: path.clone(), is_module };
         let declared = scope.declared.range((name.to_owned(), false)..=(name.to_owned(), true));
         let mut found: Vec<Definition> = declared.map(|(_, is_module)| defined(*is_module)).collect();
         if pending.contains(&path) {

@@ -1,7 +1,7 @@
 //! Compares the library's public names with `public-api.txt`, so that they change only on purpose.
 //!
 //! The list has every public path, and the fields, variants and methods of every public type. It has no signatures,
-//! trait implementations or generated code.
+//! trait implementations or generated code, and leaves out `internals`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ fn exports(names: &Names<'_>, module: &[String]) -> Vec<(String, Vec<Definition>
     for item in &scope.items {
         if let Some((ident, ..)) = declaration(item).filter(|(_, visibility, _)| is_public(visibility)) {
             let (path, is_module) = (child(module, &ident.to_string()), matches!(item, Item::Mod(_)));
-            found.push((ident.to_string(), vec![Definition { path, is_module, is_compat: false }]));
+            found.push((ident.to_string(), vec![Definition { path, is_module }]));
         }
     }
     for import in scope.imports.iter().filter(|import| import.is_public) {
@@ -36,7 +36,7 @@ fn exports(names: &Names<'_>, module: &[String]) -> Vec<(String, Vec<Definition>
 fn paths(names: &Names<'_>) -> (BTreeSet<String>, BTreeMap<ItemPath, String>) {
     let (mut lines, mut shortest, mut open) = (BTreeSet::new(), BTreeMap::new(), vec![(Vec::new(), Vec::new())]);
     while let Some((public, module)) = open.pop() {
-        for (name, definitions) in exports(names, &module) {
+        for (name, definitions) in exports(names, &module).into_iter().filter(|(name, _)| name != "internals") {
             let path = child(&public, &name);
             lines.insert(path.join("::"));
             for definition in definitions {
@@ -137,8 +137,8 @@ fn the_public_api_matches_the_checked_in_list() {
     let (removed, added): (Vec<_>, Vec<_>) = (listed.difference(&found).collect(), found.difference(&listed).collect());
     assert!(
         removed.is_empty(),
-        "these lines of {LIST} no longer hold, which breaks programs. Keep the old item in src/compat/, or delete \
-         the line if no release has it: {removed:#?}"
+        "these lines of {LIST} no longer hold, which breaks programs. Delete them only if no release has them, or with \
+         an upgrade step in the changelog: {removed:#?}"
     );
     if std::env::var_os("UPDATE_PUBLIC_API").is_some() {
         return fs::write(path, found.into_iter().map(|line| line + "\n").collect::<String>()).unwrap();
@@ -149,10 +149,10 @@ fn the_public_api_matches_the_checked_in_list() {
 #[test]
 fn the_public_api_list_follows_re_exports_and_omits_private_names() {
     let found = surface(&[
-        Source::new("src/lib.rs", "pub mod wire; mod compat { pub use crate::wire::Reply as Answer; }"),
+        Source::new("src/lib.rs", "pub mod wire; mod extra { pub use crate::wire::Reply as Answer; }"),
         Source::new(
             "src/wire/mod.rs",
-            "mod kv; pub use kv::{Code, Reply}; pub use crate::compat::*; pub(crate) fn f() {}",
+            "mod kv; pub use kv::{Code, Reply}; pub use crate::extra::*; pub(crate) fn f() {}",
         ),
         Source::new(
             "src/wire/kv.rs",

@@ -43,7 +43,7 @@ pub(in crate::api) struct Cursor {
 /// Encodes a cursor as opaque text with a checksum. `magic` identifies the kind of cursor.
 pub(in crate::api) fn seal(magic: [u8; 4], cursor: &impl Serialize) -> String {
     // Serializing plain data into a growing vector can't fail.
-    let body = postcard::to_stdvec(cursor).unwrap_or_default();
+    let body = postcard::to_vec(cursor).unwrap_or_default();
     URL_SAFE_NO_PAD.encode(framed::seal(magic, VERSION, &body))
 }
 

@@ -327,6 +327,3 @@ impl From<io::Error> for ArchiveError {
         Self::Data(error.into())
     }
 }
-
-#[doc(hidden)]
-pub use crate::compat::names::backup_archiver::*;

@@ -242,9 +242,6 @@ impl Manifest {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_manifest::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -229,9 +229,6 @@ pub async fn newest(
     read(repository, &newest.name).await
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_report::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -360,9 +360,6 @@ impl<R: Read> Read for OpenReader<R> {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_seal::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,7 @@ use std::io::{self, Read, Write};
 
 use serde::{Deserialize, Serialize};
 
+use crate::codec::binary;
 use crate::codec::framed::{self, FrameError};
 use crate::state::LogEntry;
 use crate::types::{ClusterId, LogPosition, Revision};
@@ -114,7 +115,7 @@ impl<W: Write> SegmentWriter<W> {
             return Err(io::Error::other(format!("entry {} does not follow {:?}", entry.position, self.last)));
         }
         self.body.clear();
-        self.body = postcard::to_io(entry, std::mem::take(&mut self.body)).map_err(io::Error::other)?;
+        self.body = postcard::serialize_with_flavor(entry, std::mem::take(&mut self.body)).map_err(io::Error::other)?;
         let length = u32::try_from(self.body.len()).ok().filter(|_| self.body.len() <= ENTRY_BYTES_MAX);
         let length = length.ok_or_else(|| io::Error::other("an entry is too large for the archive"))?;
         self.out.write_all(&length.to_le_bytes())?;
@@ -148,7 +149,7 @@ fn follows(last: Option<LogPosition>, next: LogPosition) -> bool {
 }
 
 fn write_frame(out: &mut impl Write, magic: [u8; 4], body: &impl Serialize) -> io::Result<()> {
-    let body = postcard::to_stdvec(body).map_err(io::Error::other)?;
+    let body = postcard::to_vec(body).map_err(io::Error::other)?;
     let frame = framed::seal(magic, FORMAT_VERSION, &body);
     let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
     out.write_all(&length.to_le_bytes())?;
@@ -214,7 +215,7 @@ impl<R: Read> SegmentReader<R> {
         if crc32c::crc32c(&body) != sum {
             return Err(self.corrupt("the checksum does not match".into()));
         }
-        let entry: LogEntry = postcard::from_bytes(&body).map_err(|error| self.corrupt(error.to_string()))?;
+        let entry: LogEntry = binary::decode(&body).map_err(|error| self.corrupt(error.to_string()))?;
         if !follows(self.last, entry.position) {
             return Err(self.corrupt(format!("entry {} does not follow", entry.position)));
         }
@@ -265,7 +266,7 @@ fn read_frame<T: for<'a> Deserialize<'a>>(
     }
     let frame = read_bytes(input, length)?;
     let (_, body) = framed::open(magic, FORMAT_VERSION, &frame).map_err(wrong)?;
-    postcard::from_bytes(body).map_err(|_| wrong(FrameError::Body))
+    binary::decode(body).map_err(|_| wrong(FrameError::Body))
 }
 
 #[cfg(test)]

@@ -392,8 +392,5 @@ async fn copy_reencrypted(
     Ok(transfer::store_again(to, cluster, object, &file.0, reseal.recipients).await?)
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_copy::*;
-
 #[cfg(test)]
 mod tests;

@@ -437,8 +437,5 @@ fn ongoing_failure(
     Some((before.map_or(now, |(since, _)| since), error.to_string()))
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_maintenance::*;
-
 #[cfg(test)]
 mod tests;

@@ -284,8 +284,5 @@ async fn delete(repository: &Repository, names: Vec<String>, dry_run: bool) -> R
     deleting.buffer_unordered(DELETES_AT_ONCE).try_collect().await
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_prune::*;
-
 #[cfg(test)]
 mod tests;

@@ -196,9 +196,6 @@ fn period(reason: Reason, millis: u64) -> (i64, u32) {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_retention::*;
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

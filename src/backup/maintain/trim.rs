@@ -194,8 +194,5 @@ async fn trim_chain(
     Ok(TrimSummary { removed, left: all - removed })
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_trim::*;
-
 #[cfg(test)]
 mod tests;

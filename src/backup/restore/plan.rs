@@ -452,9 +452,6 @@ pub(crate) fn revision_max_of(catalogue: &Catalogue) -> Revision {
     Revision::new(newest.get().saturating_add(made))
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_plan::*;
-
 /// The plan for `target`, or for a point closer to its snapshot until the plan `fits` or needs no log.
 pub(crate) fn plan_within(
     catalogue: &Catalogue,

@@ -151,6 +151,3 @@ impl TimeLocator {
         self.last_before
     }
 }
-
-#[doc(hidden)]
-pub use crate::compat::names::backup_point_in_time::*;

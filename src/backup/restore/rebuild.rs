@@ -577,8 +577,5 @@ impl ScratchReplay {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_rebuild::*;
-
 #[cfg(test)]
 mod tests;

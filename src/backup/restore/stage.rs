@@ -510,6 +510,3 @@ impl Iterator for Steps {
         step.transpose()
     }
 }
-
-#[doc(hidden)]
-pub use crate::compat::names::backup_stage::*;

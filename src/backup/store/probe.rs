@@ -185,9 +185,6 @@ fn probe_error(repository: &Repository, right: &'static str, error: StoreError) 
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_probe::*;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -563,9 +563,6 @@ async fn abort_upload(mut upload: Box<dyn MultipartUpload>, object: String) {
     }
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_repository::*;
-
 #[cfg(test)]
 mod tests {
     use object_store::memory::InMemory;

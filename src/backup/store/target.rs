@@ -196,9 +196,6 @@ pub fn redacted(url: &str) -> String {
     address::redacted(url)
 }
 
-#[doc(hidden)]
-pub use crate::compat::names::backup_target::*;
-
 /// Adds each default whose option is not set under any of its names, and is not superseded by another option.
 pub(crate) fn add_default_options(options: &mut Options, defaults: &Options) {
     let given = options.clone();

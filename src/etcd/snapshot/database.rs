@@ -135,7 +135,7 @@ impl DatabaseEncoder {
         let (bytes, sha256) = self.native;
         let offset = self.pages.file_bytes() + free_bytes;
         let embedded = EmbeddedSnapshot { offset, bytes, sha256, content: self.content.clone().finish() };
-        self.pages.put(EmbeddedSnapshot::KEY.into(), postcard::to_stdvec(&embedded).map_err(io::Error::other)?);
+        self.pages.put(EmbeddedSnapshot::KEY.into(), postcard::to_vec(&embedded).map_err(io::Error::other)?);
         roots.insert(EmbeddedSnapshot::BUCKET, self.pages.end_tree());
         roots.into_iter().for_each(|(bucket, root)| self.pages.put_bucket(bucket, root));
         let root = self.pages.end_tree();

@@ -219,7 +219,7 @@ pub(in crate::node) fn echo(
         let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
         let unmeasured_bytes = added.saturating_sub(disk.measured_at);
         let appendix = Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing, unmeasured_bytes };
-        return postcard::to_io(&(appendix, profile.tail()), reply).ok().map(Bytes::from);
+        return postcard::serialize_with_flavor(&(appendix, profile.tail()), reply).ok().map(Bytes::from);
     }
     (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
 }

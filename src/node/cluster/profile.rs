@@ -63,7 +63,7 @@ impl Profile {
     }
 
     pub(in crate::node) fn append_to(&self, reply: &[u8]) -> Bytes {
-        let appended = postcard::to_io(&(self, self.tail()), reply.to_vec());
+        let appended = postcard::serialize_with_flavor(&(self, self.tail()), reply.to_vec());
         appended.expect("plain data into a growing vector can't fail").into()
     }
 

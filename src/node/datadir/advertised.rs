@@ -82,7 +82,7 @@ impl AdvertisedLocation {
     /// Stores the settings in a data directory, if they have changed. `peer_addr` is for [`is_renamed`].
     pub(in crate::node) fn write(&self, dir: &Path, peer_addr: &str) -> Result<(), DirectoryError> {
         let content = (self.clone(), peer_addr.to_owned());
-        let body = postcard::to_stdvec(&content).expect("plain data into a growing vector can't fail");
+        let body = postcard::to_vec(&content).expect("plain data into a growing vector can't fail");
         if read_file(dir) == Some(content) {
             return Ok(());
         }

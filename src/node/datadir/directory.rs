@@ -331,7 +331,7 @@ pub(in crate::node) fn write_identity(
 }
 
 fn write_identity_file(folder: &Path, level: Level, body: &(&Identity, Lineage, bool)) -> Result<(), DirectoryError> {
-    let body = postcard::to_stdvec(&(body, body.1.tail())).expect("plain data into a growing vector can't fail");
+    let body = postcard::to_vec(&(body, body.1.tail())).expect("plain data into a growing vector can't fail");
     let version = level.get() | encryption::keyring_of(folder).map_or(0, |_| ENCRYPTED);
     files::write_file(folder, IDENTITY.name, &framed::seal(MAGIC, version, &body))
 }

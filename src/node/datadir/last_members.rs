@@ -41,7 +41,7 @@ impl LastMembers {
 
     /// Writes the file in a data directory.
     pub(in crate::node) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
-        let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
+        let body = postcard::to_vec(self).expect("plain data into a growing vector can't fail");
         write_file(dir, MEMBERS.name, &framed::seal(MAGIC, VERSION, &body))
     }
 }

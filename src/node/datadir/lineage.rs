@@ -174,7 +174,7 @@ mod tests {
             parent_revision: Some(Revision::new(5)),
             ..Lineage::default()
         };
-        assert_eq!(postcard::to_stdvec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00\x00\x00\x00\x00\x00");
-        assert_eq!(postcard::to_stdvec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
+        assert_eq!(postcard::to_vec(&lineage.tail()).unwrap(), b"\x01\x01\x05\x00\x00\x00\x00\x00\x00");
+        assert_eq!(postcard::to_vec(&lineage).unwrap(), b"\x01\x07\x00\x01\xba\x78\x16\xbf\x8f\x01\xcf\xea\x02\x09");
     }
 }

@@ -73,7 +73,7 @@ fn read<T: DeserializeOwned>(dir: &Path, entry: &Entry, magic: [u8; 4]) -> io::R
 }
 
 fn write(dir: &Path, entry: &Entry, magic: [u8; 4], content: &impl Serialize) -> Result<(), DirectoryError> {
-    let body = postcard::to_stdvec(content).expect("plain data into a growing vector can't fail");
+    let body = postcard::to_vec(content).expect("plain data into a growing vector can't fail");
     write_file(dir, entry.name, &framed::seal(magic, VERSION, &body))
 }
 

@@ -79,7 +79,7 @@ impl EventLog {
     }
 
     fn insert(&self, event: ClusterEvent) {
-        let id = xxh3_64(&postcard::to_stdvec(&event).unwrap_or_default());
+        let id = xxh3_64(&postcard::to_vec(&event).unwrap_or_default());
         let mut all = self.events.lock();
         let events = &mut all[usize::from(event.alarm.is_some())];
         events.insert(event, id);

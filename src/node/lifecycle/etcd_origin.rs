@@ -83,7 +83,7 @@ impl EtcdOrigin {
 
     /// Durably writes the file in a data directory.
     pub(crate) fn write(&self, dir: &Path) -> Result<(), DirectoryError> {
-        let body = postcard::to_stdvec(self).expect("plain data into a growing vector can't fail");
+        let body = postcard::to_vec(self).expect("plain data into a growing vector can't fail");
         host::replace_file(dir, FILE, &framed::seal(MAGIC, VERSION, &body)).map_err(failed("write", &dir.join(FILE)))
     }
 

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use raft_log::codeq::{Decode, Encode};
 
 use super::flush::FlushCallback;
+use crate::codec::binary;
 use crate::encryption::{self, Keyring};
 use crate::raft::store::membership::of_v1;
 use crate::raft::types::{Entry, LeaderId, Payload, Vote};
@@ -146,7 +147,7 @@ impl WalPayload {
             Payload::Blank => (Kind::Blank, Bytes::new()),
             Payload::Normal(batch) => (Kind::Normal, batch.as_bytes().clone()),
             Payload::Membership(membership) => {
-                (Kind::Membership, postcard::to_stdvec(&membership).map_err(io::Error::other)?.into())
+                (Kind::Membership, postcard::to_vec(&membership).map_err(io::Error::other)?.into())
             }
         };
         if body.len() + encryption::OVERHEAD_BYTES > ENTRY_BYTES_MAX {
@@ -165,10 +166,9 @@ impl WalPayload {
         let payload = match self.kind {
             Kind::Blank => Payload::Blank,
             Kind::Normal => Payload::Normal(self.body.into()),
-            Kind::Membership => Payload::Membership(postcard::from_bytes(&self.body).map_err(malformed)?),
+            Kind::Membership => Payload::Membership(binary::decode(&self.body).map_err(malformed)?),
             Kind::MembershipV1 => {
-                let old: openraft::Membership<NodeId, MemberV1> =
-                    postcard::from_bytes(&self.body).map_err(malformed)?;
+                let old: openraft::Membership<NodeId, MemberV1> = binary::decode(&self.body).map_err(malformed)?;
                 Payload::Membership(of_v1(&old).map_err(|_error| CodecError::Malformed("membership"))?)
             }
         };

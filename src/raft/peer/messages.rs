@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::refusal::PeerRefusal;
 use super::wire::{self, AppendResponse, VoteRequest};
-use crate::codec::shared;
+use crate::codec::{binary, shared};
 use crate::raft::health::report::HealthReport;
 use crate::raft::types::{Entry, LogId, Payload, SnapshotMeta, TypeConfig, Vote};
 use crate::raft::witness::record::{WitnessLocation, WitnessReport};
@@ -406,7 +406,7 @@ pub(in crate::raft) fn decode_conflict_hint(bytes: &[u8]) -> Option<Vec<LogId>> 
 /// Decodes a response, and the leader's times if they follow it.
 pub(in crate::raft) fn decode_timed_response(bytes: &[u8]) -> Result<(Response, Option<LeaderTimes>), MessageError> {
     let (response, rest) = decode_start(bytes)?;
-    Ok((response, postcard::from_bytes(rest).ok()))
+    Ok((response, binary::decode(rest).ok()))
 }
 
 /// Decodes a request and checks that it is meant for this node of this cluster.
@@ -454,7 +454,8 @@ pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
 fn encode<T: Serialize>(value: &T, expected_bytes: usize) -> Result<Bytes, MessageError> {
     let mut out = Vec::with_capacity(HEAD_BYTES + expected_bytes);
     out.extend_from_slice(&head(Form::Plain));
-    let out = postcard::to_io(value, out).map_err(|error| MessageError::Malformed(error.to_string()))?;
+    let out =
+        postcard::serialize_with_flavor(value, out).map_err(|error| MessageError::Malformed(error.to_string()))?;
     Ok(Bytes::from(out))
 }
 
@@ -473,7 +474,7 @@ fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, &[u8]), Message
     }
     match form(bytes) {
         Some(Form::Plain) => {
-            postcard::take_from_bytes(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
+            binary::decode_prefix(&bytes[HEAD_BYTES..]).map_err(|error| MessageError::Malformed(error.to_string()))
         }
         // The receiver decompresses messages before it decodes them.
         Some(Form::Zstd) => Err(malformed("it is compressed")),

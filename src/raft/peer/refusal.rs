@@ -60,9 +60,9 @@ mod tests {
             (other_cluster, PeerRefusal::Misdirected(other_cluster.to_owned())),
             ("the file is corrupt", PeerRefusal::Other("the file is corrupt".to_owned())),
         ] {
-            let bytes = postcard::to_io(text, Vec::new()).unwrap();
+            let bytes = postcard::serialize_with_flavor(text, Vec::new()).unwrap();
             assert_eq!(postcard::from_bytes::<PeerRefusal>(&bytes).unwrap(), refusal);
-            assert_eq!(postcard::to_io(&refusal, Vec::new()).unwrap(), bytes);
+            assert_eq!(postcard::serialize_with_flavor(&refusal, Vec::new()).unwrap(), bytes);
         }
     }
 }

@@ -242,7 +242,7 @@ mod tests {
             for (at, (carried, outcome)) in carried.iter().zip(&outcomes).enumerate() {
                 assert_eq!(carried.as_ref(), kept.contains(&at).then_some(outcome), "{at} in {bytes_max}");
             }
-            assert!(postcard::to_stdvec(&carried).unwrap().len() <= bytes_max);
+            assert!(postcard::to_vec(&carried).unwrap().len() <= bytes_max);
         }
     }
 }

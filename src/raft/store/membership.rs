@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::codec::binary;
 use crate::raft::types::{LeaderId, Membership, Snapshot, SnapshotMeta, StoredMembership};
 use crate::replica::membership::{MEMBERSHIP_VERSION, MEMBERSHIP_VERSION_1, MembershipError};
 use crate::replica::snapshot_store::SnapshotHandle;
@@ -18,7 +19,7 @@ use crate::types::{MemberV1, NodeId};
 
 /// Encodes a membership.
 pub(in crate::raft) fn encode_membership(membership: &StoredMembership) -> Bytes {
-    let out = postcard::to_io(membership, vec![MEMBERSHIP_VERSION]);
+    let out = postcard::serialize_with_flavor(membership, vec![MEMBERSHIP_VERSION]);
     Bytes::from(out.expect("serializing plain data into a vector can't fail"))
 }
 
@@ -27,13 +28,13 @@ pub(in crate::raft) fn encode_membership(membership: &StoredMembership) -> Bytes
 /// # Errors
 /// [`MembershipError`].
 pub(in crate::raft) fn decode_membership(bytes: &[u8]) -> Result<StoredMembership, MembershipError> {
-    let malformed = |error: postcard::Error| MembershipError::Malformed(error.to_string());
+    let malformed = |error: binary::DecodeError| MembershipError::Malformed(error.to_string());
     match bytes.split_first() {
         None => Ok(StoredMembership::default()),
-        Some((&MEMBERSHIP_VERSION, body)) => postcard::from_bytes(body).map_err(malformed),
+        Some((&MEMBERSHIP_VERSION, body)) => binary::decode(body).map_err(malformed),
         Some((&MEMBERSHIP_VERSION_1, body)) => {
             let old: openraft::StoredMembership<LeaderId, openraft::Membership<NodeId, MemberV1>> =
-                postcard::from_bytes(body).map_err(malformed)?;
+                binary::decode(body).map_err(malformed)?;
             Ok(StoredMembership::new(*old.log_id(), of_v1(old.membership())?))
         }
         Some((&version, _)) => Err(MembershipError::Newer(version)),

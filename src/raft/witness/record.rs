@@ -157,9 +157,9 @@ mod tests {
             ("the member was rolled back", WitnessError::RolledBack),
             ("timeout", WitnessError::Store("timeout".to_owned())),
         ] {
-            let bytes = postcard::to_io(text, Vec::new()).unwrap();
+            let bytes = postcard::serialize_with_flavor(text, Vec::new()).unwrap();
             assert_eq!(postcard::from_bytes::<WitnessError>(&bytes).unwrap(), error);
-            assert_eq!(postcard::to_io(&error, Vec::new()).unwrap(), bytes);
+            assert_eq!(postcard::serialize_with_flavor(&error, Vec::new()).unwrap(), bytes);
         }
     }
 }

@@ -4,13 +4,14 @@
 //! distinguishes an unknown format from corruption.
 
 use std::borrow::Borrow;
+use std::convert::Infallible;
 use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Command, Operation};
-use crate::codec::shared;
+use crate::codec::{binary, shared};
 use crate::state::access::caller::Principal;
 use crate::state::disk::value_origins::ValueOrigins;
 use crate::state::level::Level;
@@ -128,8 +129,11 @@ impl Batch {
         let formats = commands.iter().map(Borrow::borrow).map(Command::oldest_format);
         let format = formats.max().unwrap_or(BATCH_OF_TXNS);
         out.push(format);
-        let encoded =
-            if format < BATCH_OF_KINDS { postcard::to_io(commands, out) } else { encode_kinds(commands, out) };
+        let encoded = if format < BATCH_OF_KINDS {
+            postcard::serialize_with_flavor(commands, out)
+        } else {
+            encode_kinds(commands, out)
+        };
         // No fallback to an empty batch: it would stop every replica that applies it.
         Self(Bytes::from(encoded.expect("plain data into a growing vector can't fail")))
     }
@@ -151,7 +155,7 @@ impl Batch {
 
     fn parse(&self) -> Result<Vec<Command>, BatchError> {
         let commands: Vec<Command> = match self.0.split_first() {
-            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => postcard::from_bytes(body)?,
+            Some((&(BATCH_OF_TXNS..=BATCH_WITH_QUOTAS), body)) => binary::decode(body)?,
             Some((&BATCH_OF_KINDS, body)) => decode_kinds(body)?,
             Some((&version, _)) if version > BATCH_VERSION => return Err(BatchError::Newer(version)),
             _ => return Err(BatchError::Malformed("no version".into())),
@@ -172,9 +176,9 @@ impl Batch {
     pub fn proposed_at(&self) -> Option<WallTime> {
         let (version, body) = self.0.split_first()?;
         let (count, at) = match *version {
-            BATCH_OF_TXNS..=BATCH_WITH_QUOTAS => postcard::from_bytes::<(usize, WallTime)>(body).ok()?,
+            BATCH_OF_TXNS..=BATCH_WITH_QUOTAS => binary::decode::<(usize, WallTime)>(body).ok()?,
             BATCH_OF_KINDS => {
-                let (count, _kind, _len, at) = postcard::from_bytes::<(usize, u32, usize, WallTime)>(body).ok()?;
+                let (count, _kind, _len, at) = binary::decode::<(usize, u32, usize, WallTime)>(body).ok()?;
                 (count, at)
             }
             _ => return None,
@@ -194,9 +198,9 @@ impl Batch {
         const COMMAND_BYTES_MAX: usize = 1_024;
         let users_kind = Operation::Users(crate::state::UserChange::TurnOff).kind();
         let body = self.0.strip_prefix(&[BATCH_OF_KINDS]).unwrap_or_default();
-        let mut rest = postcard::take_from_bytes::<usize>(body).map_or(&[][..], |(_count, rest)| rest);
+        let mut rest = binary::decode_prefix::<usize>(body).map_or(&[][..], |(_count, rest)| rest);
         let commands = std::iter::from_fn(move || {
-            let ((kind, len), after_head) = postcard::take_from_bytes::<(u32, usize)>(rest).ok()?;
+            let ((kind, len), after_head) = binary::decode_prefix::<(u32, usize)>(rest).ok()?;
             let (bytes, after) = after_head.split_at_checked(len)?;
             rest = after;
             Some((kind, bytes))
@@ -205,7 +209,7 @@ impl Batch {
             (*kind == users_kind || *kind == KIND_OF_LEVEL_NINE) && bytes.len() <= COMMAND_BYTES_MAX
         });
         candidates.filter_map(|(_, bytes)| {
-            let Operation::Users(change) = postcard::from_bytes::<Command>(bytes).ok()?.operation else { return None };
+            let Operation::Users(change) = binary::decode::<Command>(bytes).ok()?.operation else { return None };
             if matches!(change, crate::state::UserChange::TurnOff) {
                 Some(false)
             } else {
@@ -233,25 +237,28 @@ impl Batch {
     }
 }
 
-fn encode_kinds(commands: &[impl Borrow<Command>], out: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    commands.iter().try_fold(postcard::to_io(&commands.len(), out)?, |out, command| {
+fn encode_kinds(
+    commands: &[impl Borrow<Command>],
+    out: Vec<u8>,
+) -> Result<Vec<u8>, postcard::SerializerError<Infallible, Infallible>> {
+    commands.iter().try_fold(postcard::serialize_with_flavor(&commands.len(), out)?, |out, command| {
         let command: &Command = command.borrow();
-        let head = (command.kind(), postcard::experimental::serialized_size(command)?);
-        postcard::to_io(command, postcard::to_io(&head, out)?)
+        let head = (command.kind(), postcard::serialized_size(command)?);
+        postcard::serialize_with_flavor(command, postcard::serialize_with_flavor(&head, out)?)
     })
 }
 
 fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
     let malformed = |what: &str| BatchError::Malformed(what.into());
-    let (count, mut rest) = postcard::take_from_bytes::<usize>(body)?;
+    let (count, mut rest) = binary::decode_prefix::<usize>(body)?;
     let mut commands = Vec::new();
     for _ in 0..count {
-        let ((kind, len), remaining) = postcard::take_from_bytes::<(u32, usize)>(rest)?;
+        let ((kind, len), remaining) = binary::decode_prefix::<(u32, usize)>(rest)?;
         let (bytes, remaining) = remaining.split_at_checked(len).ok_or_else(|| malformed("a command is truncated"))?;
         if kind >= KINDS {
             return Err(BatchError::NewerKind(kind));
         }
-        let (command, left) = postcard::take_from_bytes::<Command>(bytes)?;
+        let (command, left) = binary::decode_prefix::<Command>(bytes)?;
         if !left.is_empty() || command.kind() != kind {
             return Err(malformed("a command does not match its declared kind or length"));
         }
@@ -261,8 +268,8 @@ fn decode_kinds(body: &[u8]) -> Result<Vec<Command>, BatchError> {
     if rest.is_empty() { Ok(commands) } else { Err(malformed("trailing bytes after the last command")) }
 }
 
-impl From<postcard::Error> for BatchError {
-    fn from(error: postcard::Error) -> Self {
+impl From<binary::DecodeError> for BatchError {
+    fn from(error: binary::DecodeError) -> Self {
         Self::Malformed(error.to_string())
     }
 }
@@ -357,7 +364,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_batch_format_one_stay_readable() {
-        let outcome_bytes = postcard::to_stdvec(&outcomes()).unwrap();
+        let outcome_bytes = postcard::to_vec(&outcomes()).unwrap();
         let examples = [("batch", Batch::new(&commands()).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v1", examples);
         assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands()));
@@ -394,7 +401,7 @@ mod tests {
     #[test]
     fn the_bytes_of_batch_format_two_stay_readable() {
         let commands: Vec<Command> = commands().into_iter().chain(target_commands()).collect();
-        let outcome_bytes = postcard::to_stdvec(&target_outcomes()).unwrap();
+        let outcome_bytes = postcard::to_vec(&target_outcomes()).unwrap();
         let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v2", examples);
         assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
@@ -421,7 +428,7 @@ mod tests {
     #[test]
     fn the_bytes_of_batch_format_three_stay_readable() {
         let commands: Vec<Command> = target_commands().into_iter().chain(maintenance_commands()).collect();
-        let outcome_bytes = postcard::to_stdvec(&maintenance_outcomes()).unwrap();
+        let outcome_bytes = postcard::to_vec(&maintenance_outcomes()).unwrap();
         let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v3", examples);
         assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
@@ -527,7 +534,7 @@ mod tests {
     #[test]
     fn the_bytes_of_batch_format_four_stay_readable() {
         let commands: Vec<Command> = maintenance_commands().into_iter().chain(quota_commands()).collect();
-        let outcome_bytes = postcard::to_stdvec(&quota_outcomes()).unwrap();
+        let outcome_bytes = postcard::to_vec(&quota_outcomes()).unwrap();
         let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v4", examples);
         assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
@@ -539,7 +546,7 @@ mod tests {
         let older =
             commands().into_iter().chain(target_commands()).chain(maintenance_commands()).chain(quota_commands());
         let commands: Vec<Command> = older.chain(extended_commands()).chain([expiry()]).collect();
-        let outcome_bytes = postcard::to_stdvec(&extended_outcomes()).unwrap();
+        let outcome_bytes = postcard::to_vec(&extended_outcomes()).unwrap();
         let examples = [("batch", Batch::new(&commands).as_bytes().to_vec()), ("outcomes", outcome_bytes)];
         let stored = golden::check("commands-v5", examples);
         let batch = Batch::from(Bytes::from(stored["batch"].clone()));

@@ -312,6 +312,6 @@ mod tests {
         let deep = [0, 1, 6].repeat(1_000_000);
         assert!(postcard::from_bytes::<Txn>(&deep).is_err());
         let shallow = nested(TXN_DEPTH_MAX + 1);
-        assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&shallow).unwrap()), Ok(shallow));
+        assert_eq!(postcard::from_bytes(&postcard::to_vec(&shallow).unwrap()), Ok(shallow));
     }
 }

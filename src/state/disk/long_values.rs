@@ -86,7 +86,7 @@ impl FileUsage {
         if self.live == 0 {
             return Write::Delete(key);
         }
-        let row = postcard::to_io(&self, vec![USAGE_FORMAT]);
+        let row = postcard::serialize_with_flavor(&self, vec![USAGE_FORMAT]);
         Write::Put(key, row.expect("plain data is always serialized").into())
     }
 
@@ -225,7 +225,7 @@ impl FileTable {
         match debt {
             _ if std::mem::replace(&mut self.stored_debt, debt) == debt => None,
             0 => Some(Write::Delete(key)),
-            _ => Some(Write::Put(key, postcard::to_io(&debt, vec![USAGE_FORMAT]).ok()?.into())),
+            _ => Some(Write::Put(key, postcard::serialize_with_flavor(&debt, vec![USAGE_FORMAT]).ok()?.into())),
         }
     }
 

@@ -108,7 +108,7 @@ impl InternalChanges {
 
     /// Sets a record to the postcard encoding of a value.
     pub(in crate::state) fn put(&mut self, key: impl RecordKey, value: &impl Serialize) {
-        let value = postcard::to_stdvec(value).expect("plain data is always serialized");
+        let value = postcard::to_vec(value).expect("plain data is always serialized");
         self.set(key, Some(value.into()));
     }
 }

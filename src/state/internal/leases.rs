@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 pub(in crate::state) use self::revoke::expire;
 use super::internal_keys::{self, InternalChanges, InternalKey};
+use crate::codec::binary;
 use crate::state::access::caller::Principal;
 use crate::state::access::users::LeaseLookup;
 use crate::state::apply::write_counts::LeaseCounts;
@@ -59,17 +60,19 @@ impl Lease {
     }
 
     pub(in crate::state) fn encode(&self) -> Bytes {
-        let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
+        let plain = postcard::to_vec(self).expect("plain data is always serialized");
         match &self.owner {
-            Some(owner) => postcard::to_io(owner, plain).expect("plain data is always serialized").into(),
+            Some(owner) => {
+                postcard::serialize_with_flavor(owner, plain).expect("plain data is always serialized").into()
+            }
             None => plain.into(),
         }
     }
 
     pub(in crate::state) fn decode(value: &[u8]) -> Result<Self, Error> {
         let corrupt = |error| Error::Damaged(format!("a lease: {error}"));
-        let (lease, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
-        let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
+        let (lease, rest) = binary::decode_prefix::<Self>(value).map_err(corrupt)?;
+        let owner = (!rest.is_empty()).then(|| binary::decode(rest)).transpose().map_err(corrupt)?;
         Ok(Self { owner, ..lease })
     }
 }

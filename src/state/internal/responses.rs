@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 pub(in crate::state) use self::lookup::find_outcome;
 pub(crate) use self::usage::ResponseUsage;
 use super::internal_keys::{InternalChanges, InternalKey, ResponseShareKey};
+use crate::codec::binary;
 use crate::state::command::rejection::Rejection;
 use crate::state::command::{Command, RequestId, TxnReply};
 use crate::state::internal;
@@ -84,8 +85,8 @@ struct IndexEntry {
 impl IndexEntry {
     fn decode(value: &[u8]) -> Result<(Self, Option<String>), Error> {
         let corrupt = |error| Error::Damaged(format!("the index entry of a stored response: {error}"));
-        let (index_entry, rest) = postcard::take_from_bytes::<Self>(value).map_err(corrupt)?;
-        let owner = (!rest.is_empty()).then(|| postcard::from_bytes(rest)).transpose().map_err(corrupt)?;
+        let (index_entry, rest) = binary::decode_prefix::<Self>(value).map_err(corrupt)?;
+        let owner = (!rest.is_empty()).then(|| binary::decode(rest)).transpose().map_err(corrupt)?;
         Ok((index_entry, owner))
     }
 }
@@ -220,7 +221,7 @@ pub(in crate::state) fn store(
     let at = command.proposed_at;
     let internal_revision = applied.internal.turn;
     let response = StoredResponse { fingerprint: request.fingerprint, at, reply: reply.clone() };
-    let response = postcard::to_stdvec(&response).expect("plain data is always serialized");
+    let response = postcard::to_vec(&response).expect("plain data is always serialized");
     if response.len() > RESPONSE_BYTES_MAX {
         return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 }));
     }

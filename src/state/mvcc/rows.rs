@@ -318,7 +318,7 @@ fn new_row(format: u8, capacity: usize) -> Vec<u8> {
 /// Appends the postcard form of plain data.
 fn serialize_into(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
     // Writing to a `Vec` can't fail, and these types always serialize.
-    postcard::to_io(value, out).expect("plain data is always serialized")
+    postcard::serialize_with_flavor(value, out).expect("plain data is always serialized")
 }
 
 #[cfg(test)]

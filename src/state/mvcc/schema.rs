@@ -25,7 +25,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::version_chain::RecordId;
-use crate::codec::{framed, ordered};
+use crate::codec::{binary, framed, ordered};
 use crate::state::internal::backup_targets::{ExtendedState, Targets};
 use crate::state::level::Level;
 use crate::storage::{Engine, Error, Order, Scan, ValueOwner};
@@ -207,16 +207,16 @@ impl Applied {
     /// The marker's stored form.
     pub(in crate::state) fn encode(&self) -> Vec<u8> {
         // Writing to a `Vec` can't fail, and these types always serialize.
-        let plain = postcard::to_stdvec(self).expect("plain data is always serialized");
+        let plain = postcard::to_vec(self).expect("plain data is always serialized");
         let (version, body) = if self.level > Level::COMPACTION {
             let body = (self.targets.written(), self.level, &self.timeline, self.internal.turn, &self.quotas);
-            (MARKER_VERSION, postcard::to_io(&body, plain))
+            (MARKER_VERSION, postcard::serialize_with_flavor(&body, plain))
         } else if self.level > Level::FIRST {
-            (MARKER_LEVELS, postcard::to_io(&(&self.targets, self.level, &self.timeline), plain))
+            (MARKER_LEVELS, postcard::serialize_with_flavor(&(&self.targets, self.level, &self.timeline), plain))
         } else if self.targets.is_empty() {
             (MARKER_PLAIN, Ok(plain))
         } else {
-            (MARKER_TARGETS, postcard::to_io(&self.targets, plain))
+            (MARKER_TARGETS, postcard::serialize_with_flavor(&self.targets, plain))
         };
         framed::seal(MARKER_MAGIC, version, &body.expect("plain data is always serialized"))
     }
@@ -236,16 +236,16 @@ impl Applied {
             )));
         }
         let undecodable = |_| corrupt(framed::FrameError::Body);
-        let (mut applied, rest) = postcard::take_from_bytes::<Self>(body).map_err(undecodable)?;
+        let (mut applied, rest) = binary::decode_prefix::<Self>(body).map_err(undecodable)?;
         match version {
             MARKER_PLAIN => {}
-            MARKER_TARGETS => applied.targets = postcard::from_bytes(rest).map_err(undecodable)?,
+            MARKER_TARGETS => applied.targets = binary::decode(rest).map_err(undecodable)?,
             MARKER_LEVELS => {
-                (applied.targets, applied.level, applied.timeline) = postcard::from_bytes(rest).map_err(undecodable)?;
+                (applied.targets, applied.level, applied.timeline) = binary::decode(rest).map_err(undecodable)?;
             }
             _ => {
                 (applied.targets, applied.level, applied.timeline, applied.internal.turn, applied.quotas) =
-                    postcard::from_bytes(rest).map_err(undecodable)?;
+                    binary::decode(rest).map_err(undecodable)?;
             }
         }
         Ok(applied)
@@ -297,7 +297,7 @@ mod tests {
         let mut declared = marker();
         let declaration = Bytes::from_static(b"d");
         declared.targets.apply(&TargetChange::Add { name: "n".into(), declaration }).unwrap();
-        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let plain = postcard::to_vec(&marker()).unwrap();
         let bytes = declared.encode();
         assert_eq!(bytes, framed::seal(*b"QAPL", 3, &[&plain[..], b"\x01\x01n\x01d"].concat()));
         assert_eq!(Applied::decode(&bytes).unwrap(), declared);
@@ -309,7 +309,7 @@ mod tests {
         let mut raised = marker();
         raised.level = Level::COMPACTION;
         raised.timeline.note(WallTime::new(300), Revision::new(7), 5);
-        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let plain = postcard::to_vec(&marker()).unwrap();
         let bytes = raised.encode();
         // No targets, the level, the latest time, bytes written, and one sample.
         assert_eq!(bytes, framed::seal(*b"QAPL", 4, &[&plain[..], b"\0\x02\xAC\x02\x05\x01\xAC\x02\x07\x05"].concat()));
@@ -323,7 +323,7 @@ mod tests {
         raised.internal.turn = InternalRevision::new(300);
         let prefix = Bytes::from_static(b"p");
         raised.change_quotas(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }).unwrap();
-        let plain = postcard::to_stdvec(&marker()).unwrap();
+        let plain = postcard::to_vec(&marker()).unwrap();
         let bytes = raised.encode();
         // No targets, the level, an empty timeline and the internal revision. Then one quota: prefix, limit, counting
         // since revision 260, forced, no change in usage.

@@ -66,7 +66,7 @@ enum Slot {
 impl PastReads {
     /// Encodes these results into the request's idempotency key, which carries them to `apply`.
     pub(crate) fn attach(&self, request: RequestId) -> RequestId {
-        let encoded = postcard::to_stdvec(self).expect("plain data is always serialized");
+        let encoded = postcard::to_vec(self).expect("plain data is always serialized");
         RequestId { key: format!("{CARRIED}{}\0{}", BASE64_STANDARD.encode(encoded), request.key), ..request }
     }
 
@@ -214,7 +214,7 @@ impl PastReader<'_> {
         let bytes = sizes.sum::<usize>();
         let result = OpReply::Found { records, count, more, keys_only: query.keys_only };
         let stored_bytes = match self.is_stored {
-            true => postcard::experimental::serialized_size(&result).expect("plain data is always serialized"),
+            true => postcard::serialized_size(&result).expect("plain data is always serialized"),
             false => 0,
         };
         usage.keys += count;

@@ -26,6 +26,7 @@ use super::format::{
 use super::references::ValueFolder;
 use super::totals::{RecordOrder, RecordTotals};
 use super::{Draft, SnapshotError, SnapshotMeta, SnapshotSummary};
+use crate::codec::binary;
 use crate::codec::framed::{self, FrameError};
 use crate::encryption::{DataFile, FILE_MAGIC};
 use crate::host::io_fault;
@@ -501,21 +502,21 @@ fn read_header<R: Read>(
         version => return Err(SnapshotError::damaged(at_byte, format!("there is no format version {version}"))),
     };
     let mut folder = None;
-    let decoded = postcard::take_from_bytes::<SnapshotMeta>(body).and_then(|(mut meta, rest)| {
+    let decoded = binary::decode_prefix::<SnapshotMeta>(body).and_then(|(mut meta, rest)| {
         if version < FORMAT_TARGETS {
             return Ok((meta, rest));
         }
-        let (targets, mut rest) = postcard::take_from_bytes(rest)?;
+        let (targets, mut rest) = binary::decode_prefix(rest)?;
         meta.targets = targets;
         if version > FORMAT_TARGETS {
-            (meta.targets.extended, rest) = postcard::take_from_bytes(rest)?;
+            (meta.targets.extended, rest) = binary::decode_prefix(rest)?;
         }
         if version > FORMAT_LEVELS {
             let extended = &mut meta.targets.extended;
-            ((extended.internal, extended.quotas), rest) = postcard::take_from_bytes(rest)?;
+            ((extended.internal, extended.quotas), rest) = binary::decode_prefix(rest)?;
         }
         if version > FORMAT_INTERNAL {
-            (folder, rest) = postcard::take_from_bytes(rest).map(|(folder, rest)| (Some(folder), rest))?;
+            (folder, rest) = binary::decode_prefix(rest).map(|(folder, rest)| (Some(folder), rest))?;
         }
         Ok((meta, rest))
     });

@@ -366,7 +366,7 @@ fn header_version_three_holds_the_backup_targets() {
     let stored = golden::check("snapshot-header-v3", [("header", header)]);
     assert_eq!((stored["header"][4], encode_header::<!>(&plain).unwrap()[4]), (3, 2));
     // A header of version 3 without the targets is corrupt.
-    let body = postcard::to_stdvec(&plain).unwrap();
+    let body = postcard::to_vec(&plain).unwrap();
     let frame = framed::seal(HEADER_MAGIC, 3, &body);
     let bytes = [&encode_preamble(frame.len() as u32)[..], &frame].concat();
     assert!(corruption(verify_stream(&bytes[..])).1.contains("header can't be decoded"));

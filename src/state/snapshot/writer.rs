@@ -210,24 +210,24 @@ pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteErro
 
 fn encode_header_with<E>(meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Vec<u8>, WriteError<E>> {
     // Writing to a `Vec` can't fail, and these types always serialize.
-    let mismatch = |error: postcard::Error| WriteError::Mismatch(error.to_string());
-    let mut body = postcard::to_stdvec(meta).map_err(mismatch)?;
+    let mismatch = |error: postcard::SerializerError<_, _>| WriteError::Mismatch(error.to_string());
+    let mut body = postcard::to_vec(meta).map_err(mismatch)?;
     let mut version = FORMAT_PLAIN;
     let extended = &meta.targets.extended;
     if extended.level > Level::COMPACTION {
         version = FORMAT_INTERNAL;
-        body =
-            postcard::to_io(&(&meta.targets, extended, extended.internal, &extended.quotas), body).map_err(mismatch)?;
+        body = postcard::serialize_with_flavor(&(&meta.targets, extended, extended.internal, &extended.quotas), body)
+            .map_err(mismatch)?;
         if let Some(folder) = folder {
             version = FORMAT_VERSION;
-            body = postcard::to_io(&folder, body).map_err(mismatch)?;
+            body = postcard::serialize_with_flavor(&folder, body).map_err(mismatch)?;
         }
     } else if extended.level > Level::FIRST {
         version = FORMAT_LEVELS;
-        body = postcard::to_io(&(&meta.targets, extended), body).map_err(mismatch)?;
+        body = postcard::serialize_with_flavor(&(&meta.targets, extended), body).map_err(mismatch)?;
     } else if !meta.targets.is_empty() {
         version = FORMAT_TARGETS;
-        body = postcard::to_io(&meta.targets, body).map_err(mismatch)?;
+        body = postcard::serialize_with_flavor(&meta.targets, body).map_err(mismatch)?;
     }
     let frame = framed::seal(HEADER_MAGIC, version, &body);
     if frame.len() > HEADER_BYTES_MAX {

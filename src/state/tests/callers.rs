@@ -347,11 +347,11 @@ fn each_jwt_caller_without_a_user_record_has_a_separate_limit_of_stored_response
 
 #[test]
 fn a_caller_with_claim_mappings_has_a_stable_encoding_within_its_size_estimate() {
-    let bytes = postcard::to_stdvec(&by_claims("a", &["claim:g=o"])).unwrap();
+    let bytes = postcard::to_vec(&by_claims("a", &["claim:g=o"])).unwrap();
     assert_eq!(bytes, b"\x03\x01\x01a\x06\x88\x27\x01\x09claim:g=o");
     let long = "n".repeat(255);
     let largest = by_claims(&long, &[long.as_str(); CLAIM_MAPPINGS_MAX]);
-    assert!(postcard::to_stdvec(&largest).unwrap().len() <= largest.payload_len());
+    assert!(postcard::to_vec(&largest).unwrap().len() <= largest.payload_len());
 }
 
 #[test]

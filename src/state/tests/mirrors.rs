@@ -360,8 +360,8 @@ fn the_bytes_of_mirrors_stay_readable() {
     };
     let examples = [
         ("batch", Batch::new(&commands()).as_bytes().to_vec()),
-        ("outcomes", postcard::to_stdvec(&outcomes).unwrap()),
-        ("record", postcard::to_stdvec(&mirror).unwrap()),
+        ("outcomes", postcard::to_vec(&outcomes).unwrap()),
+        ("record", postcard::to_vec(&mirror).unwrap()),
     ];
     let stored = golden::check("mirrors-v1", examples);
     assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands()));

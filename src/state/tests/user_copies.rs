@@ -336,7 +336,7 @@ fn the_bytes_of_the_commands_the_records_and_the_export_stay_readable() {
     let parts = UserExport::of(&standby.users()).changed_parts(&[], usize::MAX);
     let examples = [
         ("batch", Batch::new(&commands).as_bytes().to_vec()),
-        ("export", postcard::to_stdvec(&parts).unwrap()),
+        ("export", postcard::to_vec(&parts).unwrap()),
         ("state-hash", standby.harness.machine.applied().hash.to_be_bytes().to_vec()),
     ];
     let stored = golden::check("commands-v5-user-copies", examples);

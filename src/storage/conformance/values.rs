@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{Medium, open};
-use crate::storage::{Engine, Error, Location, ValueOwner, Values};
+use crate::storage::{Error, Location, ValueOwner, Values};
 
 fn owner(number: usize) -> ValueOwner {
     let mut owner = ValueOwner::default();

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::index::{IndexEntry, PageIndex, PageMeta, PageRef};
 use super::pending::PendingWrites;
 use super::pieces::{PIECE_BYTES_MAX, PieceKey, PieceStore};
-use crate::codec::framed;
+use crate::codec::{binary, framed};
 use crate::storage::engine::Error;
 
 const MAGIC: [u8; 4] = *b"QPGS";
@@ -142,7 +142,7 @@ fn read(store: &PieceStore, mut visit: impl FnMut(&[u8])) -> Result<Option<Journ
         return if store.is_empty()? { Ok(None) } else { Err(corrupt("its head is missing")) };
     };
     let (_, body) = framed::open(MAGIC, VERSION, &frame).map_err(corrupt)?;
-    let head: JournalHead = postcard::from_bytes(body).map_err(corrupt)?;
+    let head: JournalHead = binary::decode(body).map_err(corrupt)?;
     let mut found = JournalHead { next: head.first, ..JournalHead::default() };
     read_pieces(store, head.first..head.next, |piece| {
         found.push(piece);
@@ -177,7 +177,7 @@ impl Journal {
             unread.extend_from_slice(piece);
             let mut rest = &unread[..];
             // The last record may continue in the next piece.
-            while let Ok((record, after)) = postcard::take_from_bytes(rest) {
+            while let Ok((record, after)) = binary::decode_prefix(rest) {
                 replay(&mut pages, &record);
                 rest = after;
             }
@@ -196,7 +196,7 @@ impl Journal {
     }
 
     pub(super) fn append(&mut self, record: &JournalRecord<'_>) {
-        postcard::to_io(record, &mut self.buffer).expect("plain data is always serialized");
+        postcard::serialize_with_flavor(record, &mut self.buffer).expect("plain data is always serialized");
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
@@ -219,7 +219,7 @@ impl Journal {
             self.head.push(piece);
             self.pinned_bytes = self.head.weight.min(self.pinned_bytes + piece.len());
         }
-        let head = postcard::to_stdvec(&self.head).expect("plain data is always serialized");
+        let head = postcard::to_vec(&self.head).expect("plain data is always serialized");
         store.put(PieceKey::JournalHead, framed::seal(MAGIC, VERSION, &head).into())
     }
 

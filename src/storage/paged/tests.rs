@@ -33,8 +33,12 @@ impl Directory {
 }
 
 impl Medium for Directory {
-    type Engine = PagedEngine;
+    fn open(&self) -> Result<Box<dyn Engine>, Error> {
+        Ok(Box::new(Self::open(self)?))
+    }
+}
 
+impl Directory {
     fn open(&self) -> Result<PagedEngine, Error> {
         PagedEngine::open(self.0.path(), &self.1, SharedCache::new(&self.1), self.2.clone())
     }
@@ -436,6 +440,6 @@ fn the_stored_format_is_stable() {
         journal::JournalRecord::Removed { number: 7 },
     );
     let expected = b"\0\x07\x0e\x02\xac\x02\x01a\x01\x07\x02\x0b\x01a\x01\x03two\x02bc\0\x02\x07";
-    assert_eq!(postcard::to_stdvec(&records).unwrap(), expected);
+    assert_eq!(postcard::to_vec(&records).unwrap(), expected);
     assert_eq!(PieceKey::Page { number: 7, piece: 1 }.encode(), b"p\0\0\0\0\0\0\0\x07\0\0\0\x01");
 }

@@ -19,6 +19,3 @@ pub use response::{
     DeleteResponse, FailedResponse, GetResponse, ListResponse, ListedRecord, PutResponse, Record, Response,
     TxnResponse, TxnResult,
 };
-
-#[doc(hidden)]
-pub use crate::compat::names::workload_history::*;

@@ -299,7 +299,7 @@ async fn a_received_snapshot_that_does_not_fit_beside_the_old_state_replaces_it_
     let mut cluster = with_lagging_member().await;
     let received = cluster.dir.path().join("received");
     assert_eq!(quorate(&cluster.nodes[1], "", &format!("snapshot save {}", received.display())).await.0, 0);
-    let position = quorate::state::snapshot::inspect(&received).unwrap().position.unwrap();
+    let position = quorate::internals::state::snapshot::inspect(&received).unwrap().position.unwrap();
     let node = &mut cluster.nodes[0];
     let old = snapshot_files(&node.dir);
     fs::rename(received, node.dir.join(format!("snapshots/{}-{}.snapshot", position.term, position.index))).unwrap();
@@ -315,7 +315,7 @@ async fn stop_without_space_for_state(node: &mut Member, snapshot: &Path) -> Pat
     node.terminate().await;
     ["state", "snapshots"].iter().for_each(|part| fs::remove_dir_all(node.dir.join(part)).unwrap());
     fs::create_dir(node.dir.join("snapshots")).unwrap();
-    let position = quorate::state::snapshot::inspect(snapshot).unwrap().position.unwrap();
+    let position = quorate::internals::state::snapshot::inspect(snapshot).unwrap().position.unwrap();
     fs::copy(snapshot, node.dir.join(format!("snapshots/{}-{}.snapshot", position.term, position.index))).unwrap();
     leave_free(node, 1_000_000)
 }

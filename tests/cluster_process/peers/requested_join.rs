@@ -5,8 +5,8 @@ use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::process::Command;
 
-use quorate::api::model::MemberInfo;
-use quorate::codec::framed;
+use quorate::internals::codec::framed;
+use quorate::wire::MemberInfo;
 
 use super::{are_voters, await_file, await_reason, cluster_id};
 use crate::cluster_process::admission::run;
@@ -20,7 +20,7 @@ const PARTS: [&str; 4] = ["snapshots", "state", "log", "identity"];
 
 /// Writes the request as `quorate node rejoin` does.
 fn request_join(node: &Member, cluster: u64, through: &Member) {
-    let body = postcard::to_stdvec(&(cluster, vec![through.peer_addr.as_str()])).unwrap();
+    let body = postcard::to_vec(&(cluster, vec![through.peer_addr.as_str()])).unwrap();
     fs::write(node.dir.join("join-request"), framed::seal(*b"QJRQ", 1, &body)).unwrap();
 }
 

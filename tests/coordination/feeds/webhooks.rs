@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate::api::model::SyncState;
+use quorate::wire::SyncState;
 use serde_json::{Value, json};
 
 use super::{add, answer, received, receiver, shown};

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use quorate::clock;
-use quorate::node::WriteError;
-use quorate::state::{Token, UserChange};
+use quorate::internals::clock;
+use quorate::internals::node::WriteError;
+use quorate::internals::state::{Token, UserChange};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
@@ -70,7 +70,7 @@ async fn an_uncommitted_entry_that_enables_authentication_blocks_anonymous_reque
         let (node, http) = (cluster.nodes[leader].node.clone(), Http::new(&cluster.nodes[leader].url));
         http.put("a", "v").await;
         // Enabling authentication needs this level, which can't be raised while a member is down.
-        node.raise_level(quorate::state::Level::USERS, clock::now() + PATIENCE).await.unwrap();
+        node.raise_level(quorate::internals::state::Level::USERS, clock::now() + PATIENCE).await.unwrap();
         cluster.stop(1 - leader).await;
         assert_eq!(http.get("/v1/kv/a?consistency=stale").await.status(), 200);
         let token = Token { user: "root".into(), digest: [7; 32], expires: None, note: String::new() };

@@ -6,9 +6,9 @@ use std::process::Stdio;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::StreamExt as _;
-use quorate::api::{JwtKeys, JwtSettings};
 use quorate::client::{Builder, Client, Error, ReadOptions, WatchOptions, WriteOptions};
-use quorate::state::Level;
+use quorate::internals::api::{JwtKeys, JwtSettings};
+use quorate::internals::state::Level;
 use quorate::types::{Selector, UserName};
 use quorate::wire::{Code, NewTokenRequest, SetUserRequest, WatchMessage};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -49,7 +49,7 @@ async fn node_with_jwt() -> (support::TestNode, String) {
 }
 
 async fn raise_level(node: &support::TestNode) {
-    node.node.raise_level(Level::CHECKED_APPLY, quorate::clock::now() + PATIENCE).await.unwrap();
+    node.node.raise_level(Level::CHECKED_APPLY, quorate::internals::clock::now() + PATIENCE).await.unwrap();
 }
 
 fn builder(node: &support::TestNode) -> Builder {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::api::model::WatchMessage;
+use quorate::wire::WatchMessage;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::task::JoinHandle;

@@ -1,7 +1,7 @@
 //! Large pages, transactions and watch messages, also of values that JSON escapes make six times as long.
 
-use quorate::api::model::{TxnOp, TxnPut, TxnRequest, WatchEvent, WatchMessage};
 use quorate::client::WriteOptions;
+use quorate::wire::{TxnOp, TxnPut, TxnRequest, WatchEvent, WatchMessage};
 
 use super::Lines;
 use crate::coordination::client;

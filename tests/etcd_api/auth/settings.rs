@@ -1,6 +1,6 @@
 //! The settings that give authentication etcd's behaviour, in clusters whose members differ in them.
 
-use quorate::clock;
+use quorate::internals::clock;
 use quorate::server::EtcdConfig;
 
 use super::*;

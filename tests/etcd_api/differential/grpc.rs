@@ -18,7 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use crate::support::PATIENCE;
 
 static POOL: LazyLock<DescriptorPool> =
-    LazyLock::new(|| DescriptorPool::decode(quorate::etcd_proto::DESCRIPTORS).unwrap());
+    LazyLock::new(|| DescriptorPool::decode(quorate::internals::etcd_proto::DESCRIPTORS).unwrap());
 
 /// The replies of one call. An error is the last one.
 pub(crate) type Replies = BoxStream<'static, Value>;

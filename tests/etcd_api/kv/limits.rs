@@ -1,12 +1,12 @@
 //! The settings for large requests, deletes of large ranges, and the alarm `NOSPACE`.
 
 use futures::{StreamExt, stream};
-use quorate::etcd_proto::etcdserverpb as pb;
-use quorate::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
-use quorate::node::{Node, WriteError};
-use quorate::raft::Timers;
+use quorate::internals::etcd_proto::etcdserverpb as pb;
+use quorate::internals::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use quorate::internals::node::{Node, WriteError};
+use quorate::internals::raft::Timers;
+use quorate::internals::state::{Level, Principal, Rejection, Txn, TxnOp};
 use quorate::server::EtcdConfig;
-use quorate::state::{Level, Principal, Rejection, Txn, TxnOp};
 use quorate::types::limits::TXN_KEYS_MAX;
 use quorate::types::{Key, LeaseId};
 
@@ -151,7 +151,7 @@ async fn a_restart_with_a_higher_quota_raises_the_limit() {
     for (limit, fits) in [(100, false), (1_000, true)] {
         let etcd = settings(|etcd| etcd.quota_bytes = Some(limit));
         let node = support::single_node_with_etcd_in(dir.path(), peers.try_clone().unwrap(), etcd).await;
-        let is_set = |quota: quorate::state::Quota| quota.limit_bytes == limit && quota.used_bytes.is_some();
+        let is_set = |quota: quorate::internals::state::Quota| quota.limit_bytes == limit && quota.used_bytes.is_some();
         eventually(async || node.node.local_quotas().get(b"").is_some_and(is_set)).await;
         assert_eq!(put(&patient_client(&node).await, "k", &"v".repeat(500)).await.is_ok(), fits);
         tokio::task::spawn_blocking(move || drop(node)).await.unwrap();

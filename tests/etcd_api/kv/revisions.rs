@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::clock;
-use quorate::state::Level;
+use quorate::internals::clock;
+use quorate::internals::state::Level;
 
 use super::*;
 use crate::support::{PATIENCE, single_node_restarted_after};

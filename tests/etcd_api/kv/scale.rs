@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use quorate::clock;
-use quorate::node::{Consistency, ReadOptions};
-use quorate::state::command::{Command, Operation};
-use quorate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
-use quorate::storage::MemoryEngine;
+use quorate::internals::clock;
+use quorate::internals::node::{Consistency, ReadOptions};
+use quorate::internals::state::command::{Command, Operation};
+use quorate::internals::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
+use quorate::internals::storage::MemoryEngine;
 use quorate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 
 use super::*;

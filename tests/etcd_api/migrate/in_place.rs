@@ -5,8 +5,8 @@ mod restore;
 use std::fs;
 use std::net::SocketAddr;
 
-use quorate::etcd_proto::Client;
-use quorate::etcd_proto::etcdserverpb as pb;
+use quorate::internals::etcd_proto::Client;
+use quorate::internals::etcd_proto::etcdserverpb as pb;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
@@ -253,7 +253,7 @@ async fn an_untrusted_source_is_refused_with_the_options_that_help() {
     Running::start(&check).exits_with(0);
 
     // The peer port is plaintext, although the client port is not.
-    quorate::tls::install();
+    quorate::internals::tls::install();
     let http = reqwest::Client::builder().danger_accept_invalid_certs(true).no_proxy().build().unwrap();
     let listed = http.post(format!("{url}/v3/cluster/member/list")).body("{}").send().await.unwrap();
     assert_eq!(listed.json::<serde_json::Value>().await.unwrap()["members"][0]["peerURLs"][0], all[0].urls()[1]);

@@ -141,7 +141,7 @@ fn requests(method: &str) -> Vec<(Value, Needs)> {
 
 /// The methods of etcd's services. gRPC's own services for health and reflection never see the store.
 fn methods() -> Vec<String> {
-    let pool = DescriptorPool::decode(quorate::etcd_proto::DESCRIPTORS).unwrap();
+    let pool = DescriptorPool::decode(quorate::internals::etcd_proto::DESCRIPTORS).unwrap();
     let services = pool.services().filter(|service| !service.full_name().starts_with("grpc."));
     services.flat_map(|service| service.methods().map(|method| method.name().to_owned()).collect::<Vec<_>>()).collect()
 }

@@ -1,8 +1,8 @@
 //! Small requests with large responses, over gRPC, the gateway and HTTP, from clients that do not read them yet.
 
 use futures::stream::FuturesUnordered;
-use quorate::etcd_proto::etcdserverpb::request_op::Request;
-use quorate::etcd_proto::etcdserverpb::{
+use quorate::internals::etcd_proto::etcdserverpb::request_op::Request;
+use quorate::internals::etcd_proto::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     PutResponse, RangeRequest, RequestOp, TxnRequest,
 };

@@ -10,8 +10,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate::state::command::{Command, Operation};
-use quorate::state::{self, Level, MirrorChange, Permission, TxnOp, UserChange, UserEdit};
+use quorate::internals::state::command::{Command, Operation};
+use quorate::internals::state::{self, Level, MirrorChange, Permission, TxnOp, UserChange, UserEdit};
 use quorate::types::{LeaseId, Selector};
 
 use super::Violation;

@@ -9,20 +9,20 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate::backup::catalogue::Catalogue;
-use quorate::backup::layout::Kind;
-use quorate::backup::manifest::Object;
-use quorate::backup::marker;
-use quorate::backup::plan::{Target, plan, windows};
-use quorate::backup::rebuild;
-use quorate::backup::repository::Repository;
-use quorate::backup::seal::Identities;
-use quorate::backup::segment::{SegmentReader, StateMark};
-use quorate::backup::stage::Stage;
-use quorate::backup::transfer::fetch;
-use quorate::raft::types::Payload;
-use quorate::state::{LogContent, LogEntry, StateConfig};
-use quorate::storage::MemoryEngine;
+use quorate::internals::backup::catalogue::Catalogue;
+use quorate::internals::backup::layout::Kind;
+use quorate::internals::backup::manifest::Object;
+use quorate::internals::backup::marker;
+use quorate::internals::backup::plan::{RestorePoint, plan, windows};
+use quorate::internals::backup::rebuild;
+use quorate::internals::backup::repository::Repository;
+use quorate::internals::backup::seal::Identities;
+use quorate::internals::backup::segment::{SegmentReader, StateMark};
+use quorate::internals::backup::stage::Stage;
+use quorate::internals::backup::transfer::fetch;
+use quorate::internals::raft::types::Payload;
+use quorate::internals::state::{LogContent, LogEntry, StateConfig};
+use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, LogIndex, LogPosition};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -187,11 +187,11 @@ impl Archive {
         let walked = self.runtime.block_on(Catalogue::walk(&self.repository, cluster, |_, _| ()));
         let catalogue = walked.map_err(|error| wrong(error.to_string()))?;
         let windows = windows(&catalogue);
-        let mut targets = vec![Target::Latest];
+        let mut targets = vec![RestorePoint::Latest];
         for _ in 0..POINTS {
             let Some(window) = windows.get(random.random_range(0..windows.len().max(1))) else { continue };
             let index = random.random_range(window.from.index.get()..=window.to.index.get());
-            targets.push(Target::Index(LogIndex::new(index)));
+            targets.push(RestorePoint::Index(LogIndex::new(index)));
         }
         for target in targets {
             let (index, state) = self.restore(&catalogue, target).map_err(|why| wrong(format!("{target}: {why}")))?;
@@ -213,7 +213,7 @@ impl Archive {
     }
 
     /// Restores one point. Returns its index and a summary of its state.
-    fn restore(&self, catalogue: &Catalogue, target: Target) -> Result<(u64, Summary), String> {
+    fn restore(&self, catalogue: &Catalogue, target: RestorePoint) -> Result<(u64, Summary), String> {
         let describe = |error: &dyn std::fmt::Display| error.to_string();
         let plan = plan(catalogue, target).map_err(|error| describe(&error))?;
         let folder = self.scratch.join("stage");
@@ -225,7 +225,7 @@ impl Archive {
         let loaded = rebuild::load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None);
         let (mut machine, _) = loaded.map_err(|error| describe(&error))?;
         // Unlike `quorate restore`, the library fails if the last hash is wrong.
-        let skips_hashes = self.has_wrong_hashes && target != Target::Latest;
+        let skips_hashes = self.has_wrong_hashes && target != RestorePoint::Latest;
         let steps = staged.steps().filter(|step| !(skips_hashes && matches!(step, Ok(rebuild::Step::Mark(..)))));
         let reached = rebuild::replay(&mut machine, steps, target, |_| ()).map_err(|error| describe(&error))?;
         stage.remove().map_err(|error| describe(&error))?;

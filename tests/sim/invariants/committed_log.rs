@@ -2,7 +2,7 @@
 //!
 //! This file collects the log that all nodes must apply. `reference` applies it.
 
-use quorate::raft::types::{Entry, Membership, Payload};
+use quorate::internals::raft::types::{Entry, Membership, Payload};
 use quorate::types::LogPosition;
 
 use super::{NodeLog, Violation, next};

@@ -2,7 +2,7 @@
 //!
 //! A violation names the member. Machines that are not members are ignored.
 
-use quorate::node::{NodeStatus, Role};
+use quorate::internals::node::{NodeStatus, Role};
 
 use super::Violation;
 use crate::sim::network::MachineIndex;

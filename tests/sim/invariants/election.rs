@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::raft::types::Entry;
+use quorate::internals::raft::types::Entry;
 use quorate::types::{LogPosition, NodeId};
 
 use super::committed_log::CommittedLog;

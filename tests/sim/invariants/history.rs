@@ -5,8 +5,8 @@
 //! `World::remove_all` checks that compacted data leaves the disks.
 
 use futures::FutureExt;
-use quorate::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
-use quorate::state::{RangeRead, Record};
+use quorate::internals::node::{Consistency, Node, ReadError, ReadOptions, WriteError};
+use quorate::internals::state::{RangeRead, Record};
 use quorate::types::{KeyRange, Revision};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -121,7 +121,7 @@ fn read(node: &Node, revision: Revision) -> Result<Vec<Record>, ReadError> {
         min_revision: None,
         at_revision: Some(revision),
         local_only: true,
-        deadline: quorate::clock::now(),
+        deadline: quorate::internals::clock::now(),
     };
     let view = node.read(options).now_or_never().expect("a local stale read does not wait")?.view;
     Ok(view.range(&all())?.records)

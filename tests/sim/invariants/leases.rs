@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::state::{OpReply, TxnOp};
+use quorate::internals::state::{OpReply, TxnOp};
 use quorate::types::LeaseId;
 
 use super::Violation;

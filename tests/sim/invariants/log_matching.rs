@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::raft::types::{Entry, Payload};
+use quorate::internals::raft::types::{Entry, Payload};
 use quorate::types::LogPosition;
 
 use super::Violation;

@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use quorate::node::{NodeStatus, ReplicaStatus, WatchSpec, WriteError};
-use quorate::raft::types::{Entry, Membership, Vote};
-use quorate::raft::{LogRecord, MemoryLog};
-use quorate::state::{Level, Mirrors, Quotas, RemovedRecords, StateMachine, StateView};
+use quorate::internals::node::{NodeStatus, ReplicaStatus, WatchSpec, WriteError};
+use quorate::internals::raft::types::{Entry, Membership, Vote};
+use quorate::internals::raft::{LogRecord, MemoryLog};
+use quorate::internals::state::{Level, Mirrors, Quotas, RemovedRecords, StateMachine, StateView};
 use quorate::types::{LeaseId, LogPosition, NodeId, Revision};
 use rand::rngs::SmallRng;
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::node::{Alarm, ReplicaState, ReplicaStatus, ScrubResult};
+use quorate::internals::node::{Alarm, ReplicaState, ReplicaStatus, ScrubResult};
 use quorate::types::{LogIndex, WallTime};
 
 use super::Violation;

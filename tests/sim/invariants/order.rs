@@ -2,7 +2,7 @@
 //!
 //! This is checked whenever a node's status is read, so snapshots between two checks are missed.
 
-use quorate::node::NodeStatus;
+use quorate::internals::node::NodeStatus;
 use quorate::types::{LogIndex, Revision};
 
 use super::{NodeLog, Violation};

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate::state::{KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
+use quorate::internals::state::{KeyScope, Permission, ScopedGrant, UserChange, UserEdit};
 
 use crate::sim::jwt;
 use crate::sim::requests::{Credential, Need};

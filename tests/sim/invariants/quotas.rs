@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate::node::NodeStatus;
-use quorate::state::command::{Command, Operation};
-use quorate::state::{Applied, Outcome, Quota, QuotaChange, Quotas, Rejection};
+use quorate::internals::node::NodeStatus;
+use quorate::internals::state::command::{Command, Operation};
+use quorate::internals::state::{Applied, Outcome, Quota, QuotaChange, Quotas, Rejection};
 use quorate::types::{KeyRange, LogPosition, Term};
 
 use super::Violation;

@@ -6,12 +6,12 @@
 //! serializability of transactions and listings, without a search. `workload::history` checks single keys again without
 //! the revisions. The order among stale reads is not promised and not checked.
 
-use quorate::node::Consistency;
-use quorate::state::{Record, TxnOp};
-use quorate::types::Revision;
-use quorate::workload::history::{
-    self, Action, Answer, FailureCause, Get, GetResponse, Operation, Outcome, Put, PutResponse, Verdict,
+use quorate::internals::node::Consistency;
+use quorate::internals::state::{Record, TxnOp};
+use quorate::internals::workload::history::{
+    self, Action, FailureCause, Get, GetResponse, Operation, Outcome, Put, PutResponse, Response, Verdict,
 };
+use quorate::types::Revision;
 
 use super::Violation;
 use super::acknowledged::Acknowledged;
@@ -91,12 +91,12 @@ impl Reads {
         let Some((key, put)) = plain(op) else { return };
         let done = |answer| (Outcome::Done(answer), Some(step));
         let (outcome, returned) = match (&put, end) {
-            (Some(_), Some(End::Written(_))) => done(Answer::Put(PutResponse::default())),
+            (Some(_), Some(End::Written(_))) => done(Response::Put(PutResponse::default())),
             (Some(_), Some(End::Unknown(code))) => (Outcome::Unknown(FailureCause { code: code.clone() }), None),
             (Some(_), None) => (Outcome::Unknown(FailureCause { code: "crashed".to_owned() }), None),
             (None, Some(End::Found { records, .. })) => {
                 let found = |found: &Record| history::Record { value: text(&found.value), ..Default::default() };
-                done(Answer::Get(GetResponse { record: records.first().map(found), ..GetResponse::default() }))
+                done(Response::Get(GetResponse { record: records.first().map(found), ..GetResponse::default() }))
             }
             _ => return,
         };

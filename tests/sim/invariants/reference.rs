@@ -10,12 +10,12 @@ use std::slice;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate::raft::types::Payload;
-use quorate::state::command::{Command, Operation};
-use quorate::state::{
+use quorate::internals::raft::types::Payload;
+use quorate::internals::state::command::{Command, Operation};
+use quorate::internals::state::{
     Level, Mirrors, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply, VersionedRecord,
 };
-use quorate::storage::MemoryEngine;
+use quorate::internals::storage::MemoryEngine;
 use quorate::types::{LeaseId, LogPosition, Revision};
 
 use super::Violation;

@@ -4,7 +4,7 @@
 //! This is checked whenever a node's status is read. A node that has applied entries not yet recorded as committed is
 //! compared later.
 
-use quorate::node::NodeStatus;
+use quorate::internals::node::NodeStatus;
 
 use super::Violation;
 use super::reference::{Reference, Summary};

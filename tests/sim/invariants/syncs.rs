@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate::state::command::Operation;
-use quorate::state::{Change, MirrorChange, VersionedRecord};
+use quorate::internals::state::command::Operation;
+use quorate::internals::state::{Change, MirrorChange, VersionedRecord};
 use quorate::types::{KeyRange, Revision};
 use serde_json::Value;
 

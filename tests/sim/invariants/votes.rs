@@ -6,8 +6,8 @@
 //! and then for 5/n3, but never the other way round. All responses are checked, whether or not they arrive. Responses
 //! to snapshots carry no vote.
 
-use quorate::raft::types::Vote;
-use quorate::raft::{LogRecord, MemoryLog};
+use quorate::internals::raft::types::Vote;
+use quorate::internals::raft::{LogRecord, MemoryLog};
 
 use super::Violation;
 use crate::sim::network::MachineIndex;

@@ -3,8 +3,8 @@
 //! Events are compared with the committed log. No change may be missing up to the revision that a watcher was reported
 //! to have reached. Delivery time is checked only at the end of a run.
 
-use quorate::node::WatchSpec;
-use quorate::state::{Change, VersionedRecord};
+use quorate::internals::node::WatchSpec;
+use quorate::internals::state::{Change, VersionedRecord};
 use quorate::types::{Revision, Selector};
 
 use super::Violation;

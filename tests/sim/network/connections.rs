@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate::clock::{self, Instant};
-use quorate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
-use quorate::transport::{BoxFuture, CallError, Channel, Names, Pipe, Transport};
+use quorate::internals::clock::{self, Instant};
+use quorate::internals::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
+use quorate::internals::transport::{BoxFuture, CallError, Channel, Names, Pipe, Transport};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, sleep_until, timeout_at};
 

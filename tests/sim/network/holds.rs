@@ -1,6 +1,6 @@
 //! Delays one kind of request on a link, as when one connection stalls and the others do not.
 
-use quorate::transport::Channel;
+use quorate::internals::transport::Channel;
 use quorate::types::{ClusterId, NodeId};
 
 use super::{Load, MachineIndex, Packet};

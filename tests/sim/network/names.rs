@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate::transport::{LookupCallback, LookupError, Names};
+use quorate::internals::transport::{LookupCallback, LookupError, Names};
 
 use super::connections::Conditions;
 use super::{MachineIndex, place_of};

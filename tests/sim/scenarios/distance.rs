@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate::raft::Timers;
+use quorate::internals::raft::Timers;
 
 use super::{FORMED, LOCAL_RTT, ONE_ROUND_TRIP, READY, Scenario, hold};
 use crate::sim::geography::Geography;

@@ -1,7 +1,7 @@
 //! Directed runs with transactions of more than 1,024 operations. The invariants compare each replica and each response
 //! with the reference.
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 use quorate::types::limits::TXN_OPERATIONS_MAX;
 
 use super::{READY, Scenario};

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate::raft::Timers;
+use quorate::internals::raft::Timers;
 
 use super::{FORMED, RTT, Scenario};
 use crate::scale::short_or_long;

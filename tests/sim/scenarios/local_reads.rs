@@ -1,6 +1,6 @@
 //! Directed runs for local reads. The invariants reject a stale read.
 
-use quorate::state::Level;
+use quorate::internals::state::Level;
 
 use super::{READY, RTT, Scenario};
 use crate::sim::episodes::{Schedule, resets, slow_disks};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::node::Consistency;
+use quorate::internals::node::Consistency;
 
 use super::{READY, RTT, Scenario};
 use crate::sim::episodes::{Schedule, resets, slow_disks};

@@ -365,6 +365,3 @@ pub fn runs(catalogue: &Catalogue) -> Vec<RestorableRange> {
     }
     runs
 }
-
-#[doc(hidden)]
-pub use crate::compat::names::backup_verify::*;

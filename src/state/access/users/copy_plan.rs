@@ -14,6 +14,7 @@ use super::edits::{SESSION_PREFIX, UserEdit};
 use super::export::{ExportedEntry, UserExport};
 use super::tables::{ROLES_MAX, TOKENS_MAX, USERS_MAX};
 use super::{ADMIN_ROLE, Token, User, UserChange, UserTables, Users};
+use crate::codec::binary;
 use crate::state::internal::internal_keys::InternalChanges;
 use crate::types::{ClusterId, WallTime};
 
@@ -95,7 +96,11 @@ impl Users {
     ///
     /// # Errors
     /// The export can't be decoded.
-    pub(crate) fn plan_copy(&self, export: &UserExport, context: &CopyContext) -> postcard::Result<CopyPlan> {
+    pub(crate) fn plan_copy(
+        &self,
+        export: &UserExport,
+        context: &CopyContext,
+    ) -> Result<CopyPlan, binary::DecodeError> {
         let theirs = export.entries()?;
         let mut tables = Arc::clone(&self.0);
         let origin = CopyOrigin { sync: context.sync.clone(), cluster: context.source };

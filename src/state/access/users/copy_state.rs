@@ -109,7 +109,7 @@ pub struct UserCopy {
 
 /// The encoded size of a command, or of a part of one.
 pub(super) fn encoded_len(value: &impl Serialize) -> usize {
-    postcard::experimental::serialized_size(value).unwrap_or_default()
+    postcard::serialized_size(value).unwrap_or_default()
 }
 
 /// The mirror and the cluster that the marked entries came from.

@@ -12,6 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Users;
 use super::copy_state::{EntryId, EntryKind, EntryValue};
+use crate::codec::binary;
 use crate::types::ClusterId;
 
 /// An entry of the source.
@@ -59,7 +60,7 @@ impl UserExport {
             let copied_from = origin.filter(|_| tables.copies.is_marked(id.kind, &id.name));
             let entry = ExportedEntry { value: tables.entry(&id), copied_from };
             let part = &mut parts[(xxh3_64(id.name.as_bytes()) % Self::PARTS as u64) as usize];
-            part.extend(postcard::to_stdvec(&(id, entry)).expect("plain data is always serialized"));
+            part.extend(postcard::to_vec(&(id, entry)).expect("plain data is always serialized"));
         }
         let digests = parts.iter().map(|part| digest(part)).collect();
         Self { parts: parts.into_iter().map(Bytes::from).collect(), digests }
@@ -95,12 +96,12 @@ impl UserExport {
         }
     }
 
-    pub(super) fn entries(&self) -> postcard::Result<BTreeMap<EntryId, ExportedEntry>> {
+    pub(super) fn entries(&self) -> Result<BTreeMap<EntryId, ExportedEntry>, binary::DecodeError> {
         let mut entries = BTreeMap::new();
         for part in &self.parts {
             let mut rest = &part[..];
             while !rest.is_empty() {
-                let ((id, entry), after) = postcard::take_from_bytes::<(EntryId, ExportedEntry)>(rest)?;
+                let ((id, entry), after) = binary::decode_prefix::<(EntryId, ExportedEntry)>(rest)?;
                 entries.insert(id, entry);
                 rest = after;
             }

@@ -446,7 +446,7 @@ fn the_bytes_of_changes_of_users_and_of_refusals_stay_readable() {
     .map(Rejection::Denied)
     .into();
     let examples =
-        [("batch", Batch::new(&commands).as_bytes().to_vec()), ("refusals", postcard::to_stdvec(&refusals).unwrap())];
+        [("batch", Batch::new(&commands).as_bytes().to_vec()), ("refusals", postcard::to_vec(&refusals).unwrap())];
     let stored = golden::check("commands-v5-users", examples);
     assert_eq!(Batch::from(Bytes::from(stored["batch"].clone())).commands(), Ok(commands));
     assert_eq!(postcard::from_bytes(&stored["refusals"]), Ok(refusals));

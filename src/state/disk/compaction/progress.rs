@@ -65,7 +65,7 @@ pub(super) struct RemovalProgress {
 
 impl RemovalProgress {
     fn encode(self) -> Bytes {
-        let row = postcard::to_io(&self, vec![PROGRESS_FORMAT]);
+        let row = postcard::serialize_with_flavor(&self, vec![PROGRESS_FORMAT]);
         row.expect("plain data is always serialized").into()
     }
 

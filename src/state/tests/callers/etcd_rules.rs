@@ -126,8 +126,8 @@ fn a_cluster_whose_administrator_has_only_a_certificate_keeps_that_administrator
 #[test]
 fn the_bytes_of_a_sharing_caller_and_of_an_extension_stay_the_same() {
     let caller = by_token("u").sharing_leases(Level::NEWEST);
-    assert_eq!(postcard::to_stdvec(&caller).unwrap(), b"\x03\x02\x01u\x00\x01u");
-    assert_eq!(postcard::to_stdvec(&extend(&["s"], 7)).unwrap(), b"\x0A\x01\x01s\x07");
+    assert_eq!(postcard::to_vec(&caller).unwrap(), b"\x03\x02\x01u\x00\x01u");
+    assert_eq!(postcard::to_vec(&extend(&["s"], 7)).unwrap(), b"\x0A\x01\x01s\x07");
 }
 
 #[test]

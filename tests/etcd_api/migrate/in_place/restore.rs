@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::Path;
 
 use flate2::write::GzEncoder;
-use quorate::state::snapshot;
+use quorate::internals::state::snapshot;
 use serde_json::Value;
 
 use super::*;

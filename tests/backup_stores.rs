@@ -32,7 +32,7 @@ use quorate::internals::backup::{copy, marker};
 use quorate::internals::clock;
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::snapshot::{self, SnapshotMeta};
-use quorate::internals::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Targets, Txn, TxnOp};
+use quorate::internals::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp};
 use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
 
@@ -104,7 +104,7 @@ impl History {
             compacted: applied.compacted,
             hash: applied.hash,
             created_at: clock::wall(),
-            targets: Targets::default(),
+            ..SnapshotMeta::default()
         };
         let path = self.folder.path().join(format!("{}.snapshot", self.entries.len()));
         snapshot::write(&path, &meta, pinned.keys().unwrap(), pinned.records()).unwrap();

@@ -318,7 +318,7 @@ pub enum Reply {
     /// The response to [`Operation::Txn`].
     Txn(TxnReply),
     /// The empty response to every other operation.
-    Target,
+    Done,
 }
 
 /// What a transaction did.

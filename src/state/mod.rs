@@ -52,7 +52,7 @@ pub(crate) use disk::long_values::repair::{ValueCopy, WantedValue, WantedValues}
 pub(crate) use disk::lost_values::LostValues;
 pub use disk::pinned::PinnedState;
 pub(crate) use disk::slice::{Slice, SliceContents, SliceEntry};
-pub use internal::backup_targets::{ExtendedState, TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
+pub use internal::backup_targets::{TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use internal::internal_keys::{InternalKey, InternalMark};
 pub use internal::leases::Lease;
 pub use internal::mirrors::{

@@ -49,7 +49,7 @@ impl Writer {
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation };
         match submitter.submit(command, deadline).await? {
             Reply::Txn(reply) => Ok(reply),
-            Reply::Target => Err(WriteError::OutcomeUnknown("the response belongs to another command".into())),
+            Reply::Done => Err(WriteError::OutcomeUnknown("the response belongs to another command".into())),
         }
     }
 

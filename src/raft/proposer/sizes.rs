@@ -109,7 +109,7 @@ pub(in crate::raft) fn outcomes_that_fit(outcomes: Vec<Outcome>, bytes_max: usiz
 fn outcome_bytes(outcome: &Outcome) -> usize {
     REPLY_OVERHEAD_BYTES
         + match outcome {
-            Ok(Reply::Target) => 0,
+            Ok(Reply::Done) => 0,
             Ok(Reply::Txn(reply)) => reply.responses.iter().map(response_bytes).sum(),
             Err(Rejection::Malformed(reason)) => reason.len(),
             Err(Rejection::NothingToKeep { key } | Rejection::LeaseOfKey { key, .. }) => key.as_bytes().len(),

@@ -141,7 +141,7 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
             let before = applied.level;
             applied.raise(*level, command.proposed_at);
             if before < Level::INTERNAL_RECORDS {
-                let targets = applied.targets.declarations_only();
+                let targets = applied.targets.clone();
                 store_targets(&store.internal, applied, targets.iter().map(|(name, _)| name))?;
             }
             Ok(())
@@ -159,7 +159,7 @@ fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Com
             Err(rejection) => Err(rejection),
         },
     };
-    Ok(outcome.map(|()| Reply::Target))
+    Ok(outcome.map(|()| Reply::Done))
 }
 
 /// Applies a transaction, unless it is a retry of one that was already applied.
@@ -233,8 +233,7 @@ impl StateMachine {
             RecordSpace::new(section, config.cache_bytes / INTERNAL_CACHE_DIVISOR),
         ];
         if applied.level >= Level::INTERNAL_RECORDS {
-            let extended = applied.targets.extended.clone();
-            applied.targets = internal::targets(&spaces[1], applied.internal.turn)?.with(extended);
+            applied.targets = internal::targets(&spaces[1], applied.internal.turn)?;
         }
         if applied.level >= Level::USERS {
             applied.users = users::load(&spaces[1], applied.internal.turn)?;

@@ -389,7 +389,7 @@ mod tests {
     fn target_outcomes() -> Vec<Outcome> {
         let name = || "off-site".to_owned();
         vec![
-            Ok(Reply::Target),
+            Ok(Reply::Done),
             Err(Rejection::TargetExists { name: name() }),
             Err(Rejection::NoSuchTarget { name: name() }),
             Err(Rejection::TargetChanged { name: name() }),

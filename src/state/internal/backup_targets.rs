@@ -11,14 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::internal_keys::InternalMark;
-use super::mirrors::Mirrors;
-use super::quotas::Quotas;
-use crate::state::access::users::Users;
 use crate::state::command::rejection::Rejection;
-use crate::state::level::Level;
-use crate::state::mvcc::record::RemovedRecords;
-use crate::state::mvcc::timeline::Timeline;
 
 /// The most backup targets that can be declared.
 pub const TARGETS_MAX: usize = 16;
@@ -86,75 +79,15 @@ impl TargetChange {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Targets {
     declared: Arc<BTreeMap<String, Bytes>>,
-    /// Stored here for compatibility: programs that construct an [`Applied`](crate::state::Applied) or a snapshot header would
-    /// break if those types got new fields.
-    #[serde(skip)]
-    pub(in crate::state) extended: ExtendedState,
-}
-
-/// The parts of the state that were added after the first release.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExtendedState {
-    /// The format level.
-    pub level: Level,
-    /// Maps times to revisions. Empty below format level 2.
-    pub timeline: Timeline,
-    /// In a copy of the state, the records that compaction has removed. Each replica compacts at its own pace, so
-    /// members do not compare this.
-    pub removed: RemovedRecords,
-    /// The revision and compaction progress of internal records. Zero below format level 3.
-    #[serde(skip)]
-    pub internal: InternalMark,
-    /// The quotas. Empty below format level 3.
-    #[serde(skip)]
-    pub quotas: Quotas,
-    /// Users, roles and tokens: an in-memory copy of internal records. Empty below format level 5.
-    #[serde(skip)]
-    pub users: Users,
-    /// Mirrors and feeds: an in-memory copy of internal records. Empty below format level 6.
-    #[serde(skip)]
-    pub mirrors: Mirrors,
-}
-
-impl ExtendedState {
-    /// The sum of the hashes of all removed records.
-    pub(in crate::state) fn removed_hash(&self) -> u128 {
-        self.removed.hash.wrapping_add(self.internal.removed.hash)
-    }
 }
 
 impl FromIterator<(String, Bytes)> for Targets {
     fn from_iter<I: IntoIterator<Item = (String, Bytes)>>(declared: I) -> Self {
-        Self { declared: Arc::new(declared.into_iter().collect()), extended: ExtendedState::default() }
+        Self { declared: Arc::new(declared.into_iter().collect()) }
     }
 }
 
 impl Targets {
-    pub(in crate::state) fn with(self, extended: ExtendedState) -> Self {
-        Self { extended, ..self }
-    }
-
-    /// The targets without the [`ExtendedState`].
-    #[must_use]
-    pub fn declarations_only(&self) -> Self {
-        Self { declared: Arc::clone(&self.declared), extended: ExtendedState::default() }
-    }
-
-    /// Whether both have the same targets.
-    #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        self.declared == other.declared
-    }
-
-    /// The part that is stored in markers and headers. It omits what internal records hold: always users and mirrors,
-    /// and the targets from format level 3 on.
-    pub(in crate::state) fn written(&self) -> Self {
-        let is_in_records = self.extended.level >= Level::INTERNAL_RECORDS;
-        let declared = if is_in_records { Arc::default() } else { Arc::clone(&self.declared) };
-        let extended = ExtendedState { users: Users::default(), mirrors: Mirrors::default(), ..self.extended.clone() };
-        Self { declared, extended }
-    }
-
     /// Whether there are no targets.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -279,7 +212,7 @@ mod tests {
         let outcomes =
             machine.apply_entry(position(2), &changes.map(|change| command(Operation::Target(change)))).unwrap();
         let done = outcomes.iter().map(Result::is_ok).collect::<Vec<_>>();
-        assert_eq!((done, &outcomes[0]), (vec![true, false, false, true], &Ok(Reply::Target)));
+        assert_eq!((done, &outcomes[0]), (vec![true, false, false, true], &Ok(Reply::Done)));
         let after = machine.applied().clone();
         assert_eq!((after.revision, after.hash), (before.revision, before.hash));
         assert_eq!(after.targets.iter().map(|(name, _)| name).collect::<Vec<_>>(), ["a", "b"]);

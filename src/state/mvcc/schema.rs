@@ -19,14 +19,20 @@
 //! Keys sort by section, then by their content. Every value starts with a format byte or a frame. A written record
 //! never changes.
 
-use std::ops::{Bound, Deref, DerefMut};
+use std::ops::Bound;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::record::RemovedRecords;
+use super::timeline::Timeline;
 use super::version_chain::RecordId;
 use crate::codec::{binary, framed, ordered};
-use crate::state::internal::backup_targets::{ExtendedState, Targets};
+use crate::state::access::users::Users;
+use crate::state::internal::backup_targets::Targets;
+use crate::state::internal::internal_keys::InternalMark;
+use crate::state::internal::mirrors::Mirrors;
+use crate::state::internal::quotas::Quotas;
 use crate::state::level::Level;
 use crate::storage::{Engine, Error, Order, Scan, ValueOwner};
 use crate::types::{Key, LogPosition, Revision};
@@ -51,7 +57,9 @@ const MARKER_LEVELS: u8 = 4;
 /// Adds the internal revision and the quotas, and drops the backup targets. Written from format level 3 on.
 const MARKER_VERSION: u8 = 5;
 
-/// The position, revision and hash of a state. Stored as the applied marker.
+/// The part of a state that is always in memory. Stored as the applied marker.
+///
+/// serde covers the fields that every format of the marker has. [`Self::encode`] appends those of the later formats.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Applied {
     /// The last log entry applied; `None` before the first.
@@ -68,21 +76,28 @@ pub struct Applied {
     /// neither the marker nor a snapshot's header.
     #[serde(skip)]
     pub targets: Targets,
-}
-
-/// Gives access to the fields of [`ExtendedState`]; see [`Targets`].
-impl Deref for Applied {
-    type Target = ExtendedState;
-
-    fn deref(&self) -> &ExtendedState {
-        &self.targets.extended
-    }
-}
-
-impl DerefMut for Applied {
-    fn deref_mut(&mut self) -> &mut ExtendedState {
-        &mut self.targets.extended
-    }
+    /// The format level.
+    #[serde(skip)]
+    pub level: Level,
+    /// Maps times to revisions. Empty below format level 2.
+    #[serde(skip)]
+    pub timeline: Timeline,
+    /// In a copy of the state, the records that compaction has removed. Each replica compacts at its own pace, so
+    /// members do not compare this.
+    #[serde(skip)]
+    pub removed: RemovedRecords,
+    /// The revision and compaction progress of internal records. Zero below format level 3.
+    #[serde(skip)]
+    pub internal: InternalMark,
+    /// The quotas. Empty below format level 3.
+    #[serde(skip)]
+    pub quotas: Quotas,
+    /// Users, roles and tokens: an in-memory copy of internal records. Empty below format level 5.
+    #[serde(skip)]
+    pub users: Users,
+    /// Mirrors and feeds: an in-memory copy of internal records. Empty below format level 6.
+    #[serde(skip)]
+    pub mirrors: Mirrors,
 }
 
 /// One key of the engine.
@@ -209,7 +224,7 @@ impl Applied {
         // Writing to a `Vec` can't fail, and these types always serialize.
         let plain = postcard::to_vec(self).expect("plain data is always serialized");
         let (version, body) = if self.level > Level::COMPACTION {
-            let body = (self.targets.written(), self.level, &self.timeline, self.internal.turn, &self.quotas);
+            let body = (Targets::default(), self.level, &self.timeline, self.internal.turn, &self.quotas);
             (MARKER_VERSION, postcard::serialize_with_flavor(&body, plain))
         } else if self.level > Level::FIRST {
             (MARKER_LEVELS, postcard::serialize_with_flavor(&(&self.targets, self.level, &self.timeline), plain))
@@ -219,6 +234,11 @@ impl Applied {
             (MARKER_TARGETS, postcard::serialize_with_flavor(&self.targets, plain))
         };
         framed::seal(MARKER_MAGIC, version, &body.expect("plain data is always serialized"))
+    }
+
+    /// The sum of the hashes of all removed records.
+    pub(in crate::state) fn removed_hash(&self) -> u128 {
+        self.removed.hash.wrapping_add(self.internal.removed.hash)
     }
 
     /// The revision up to which unreadable versions may be removed.

@@ -31,7 +31,7 @@ mod tests;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Applied, Targets};
+use super::{Applied, InternalMark, Level, Quotas, RemovedRecords, Targets, Timeline};
 use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 pub use draft::Draft;
@@ -57,6 +57,8 @@ pub(crate) const fn etcd_padding(file_bytes: u64) -> usize {
 }
 
 /// The header of a snapshot, which identifies its state.
+///
+/// serde covers the fields that every format version has. The writer appends those of the later versions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotMeta {
     /// The cluster whose data it is.
@@ -74,13 +76,28 @@ pub struct SnapshotMeta {
     pub hash: u128,
     /// When the snapshot was created. Informational only.
     pub created_at: WallTime,
-    /// The backup targets, unless they are internal records, and the header fields that follow them.
+    /// The backup targets. Empty from format level 3 on, where they are internal records.
     #[serde(skip)]
     pub targets: Targets,
+    /// The format level.
+    #[serde(skip)]
+    pub level: Level,
+    /// Maps times to revisions.
+    #[serde(skip)]
+    pub timeline: Timeline,
+    /// The records that compaction has removed.
+    #[serde(skip)]
+    pub removed: RemovedRecords,
+    /// The revision and compaction progress of internal records.
+    #[serde(skip)]
+    pub internal: InternalMark,
+    /// The quotas.
+    #[serde(skip)]
+    pub quotas: Quotas,
 }
 
 impl SnapshotMeta {
-    /// The marker of the snapshot's state, for [`load`](super::load()).
+    /// The marker of the snapshot's state, for [`load`](super::load()). Users and mirrors are in the internal records.
     #[must_use]
     pub fn applied(&self) -> Applied {
         Applied {
@@ -90,15 +107,33 @@ impl SnapshotMeta {
             membership: self.membership.clone(),
             hash: self.hash,
             targets: self.targets.clone(),
+            level: self.level,
+            timeline: self.timeline.clone(),
+            removed: self.removed,
+            internal: self.internal,
+            quotas: self.quotas.clone(),
+            ..Applied::default()
         }
     }
 
     /// The header for a snapshot of this state.
     #[must_use]
     pub fn of(cluster_id: ClusterId, applied: &Applied, created_at: WallTime) -> Self {
-        let Applied { position, revision, compacted, membership, hash, targets } = applied.clone();
-        let targets = targets.written();
-        Self { cluster_id, position, membership, revision, compacted, hash, created_at, targets }
+        Self {
+            cluster_id,
+            position: applied.position,
+            membership: applied.membership.clone(),
+            revision: applied.revision,
+            compacted: applied.compacted,
+            hash: applied.hash,
+            created_at,
+            targets: if applied.level < Level::INTERNAL_RECORDS { applied.targets.clone() } else { Targets::default() },
+            level: applied.level,
+            timeline: applied.timeline.clone(),
+            removed: applied.removed,
+            internal: applied.internal,
+            quotas: applied.quotas.clone(),
+        }
     }
 }
 

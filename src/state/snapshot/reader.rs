@@ -281,8 +281,7 @@ impl<R: Read> SnapshotReader<R> {
             .totals
             .add_hashed(record, shallow.hash())
             .map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
-        if let Some(draft) = self.draft.as_mut().filter(|_| self.meta.targets.extended.level >= Level::SHARED_SNAPSHOTS)
-        {
+        if let Some(draft) = self.draft.as_mut().filter(|_| self.meta.level >= Level::SHARED_SNAPSHOTS) {
             draft.count(&shallow);
         }
         Ok(Some((shallow, hash)))
@@ -502,18 +501,15 @@ fn read_header<R: Read>(
         version => return Err(SnapshotError::damaged(at_byte, format!("there is no format version {version}"))),
     };
     let mut folder = None;
-    let decoded = binary::decode_prefix::<SnapshotMeta>(body).and_then(|(mut meta, rest)| {
-        if version < FORMAT_TARGETS {
-            return Ok((meta, rest));
+    let decoded = binary::decode_prefix::<SnapshotMeta>(body).and_then(|(mut meta, mut rest)| {
+        if version > FORMAT_PLAIN {
+            (meta.targets, rest) = binary::decode_prefix(rest)?;
         }
-        let (targets, mut rest) = binary::decode_prefix(rest)?;
-        meta.targets = targets;
         if version > FORMAT_TARGETS {
-            (meta.targets.extended, rest) = binary::decode_prefix(rest)?;
+            ((meta.level, meta.timeline, meta.removed), rest) = binary::decode_prefix(rest)?;
         }
         if version > FORMAT_LEVELS {
-            let extended = &mut meta.targets.extended;
-            ((extended.internal, extended.quotas), rest) = binary::decode_prefix(rest)?;
+            ((meta.internal, meta.quotas), rest) = binary::decode_prefix(rest)?;
         }
         if version > FORMAT_INTERNAL {
             (folder, rest) = binary::decode_prefix(rest).map(|(folder, rest)| (Some(folder), rest))?;

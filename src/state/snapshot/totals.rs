@@ -5,7 +5,6 @@
 
 use super::SnapshotMeta;
 use crate::state::apply::machine::may_lack_newest_record;
-use crate::state::internal::backup_targets::ExtendedState;
 use crate::state::{Change, VersionedRecord};
 use crate::types::{Key, Revision};
 
@@ -119,19 +118,18 @@ impl RecordTotals {
         if compacted > revision {
             return Err(format!("it is compacted up to revision {compacted}, which is above its revision {revision}"));
         }
-        let may_lack_newest =
-            may_lack_newest_record(revision, compacted, self.internal.fault_revision, meta.targets.extended.level);
+        let may_lack_newest = may_lack_newest_record(revision, compacted, self.internal.fault_revision, meta.level);
         if greatest > revision || (greatest < revision && !may_lack_newest) {
             return Err(format!("its revision is {revision}, but the newest record has revision {greatest}"));
         }
-        let ExtendedState { internal, .. } = &meta.targets.extended;
+        let internal = &meta.internal;
         if let Some(last) = self.internal.last.as_ref().filter(|last| last.revision > internal.revision()) {
             return Err(format!(
                 "its internal revision is {}, but an internal record has the later revision {}",
                 internal.turn, last.revision
             ));
         }
-        let found = self.hash().wrapping_add(meta.targets.extended.removed_hash());
+        let found = self.hash().wrapping_add(meta.applied().removed_hash());
         if found != meta.hash {
             return Err(format!("its state hash is {:032x}, but the records give {found:032x}", meta.hash));
         }

@@ -213,18 +213,17 @@ fn encode_header_with<E>(meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Re
     let mismatch = |error: postcard::SerializerError<_, _>| WriteError::Mismatch(error.to_string());
     let mut body = postcard::to_vec(meta).map_err(mismatch)?;
     let mut version = FORMAT_PLAIN;
-    let extended = &meta.targets.extended;
-    if extended.level > Level::COMPACTION {
+    let of_level_two = (&meta.targets, meta.level, &meta.timeline, meta.removed);
+    if meta.level > Level::COMPACTION {
         version = FORMAT_INTERNAL;
-        body = postcard::serialize_with_flavor(&(&meta.targets, extended, extended.internal, &extended.quotas), body)
-            .map_err(mismatch)?;
+        body = postcard::serialize_with_flavor(&(of_level_two, meta.internal, &meta.quotas), body).map_err(mismatch)?;
         if let Some(folder) = folder {
             version = FORMAT_VERSION;
             body = postcard::serialize_with_flavor(&folder, body).map_err(mismatch)?;
         }
-    } else if extended.level > Level::FIRST {
+    } else if meta.level > Level::FIRST {
         version = FORMAT_LEVELS;
-        body = postcard::serialize_with_flavor(&(&meta.targets, extended), body).map_err(mismatch)?;
+        body = postcard::serialize_with_flavor(&of_level_two, body).map_err(mismatch)?;
     } else if !meta.targets.is_empty() {
         version = FORMAT_TARGETS;
         body = postcard::serialize_with_flavor(&meta.targets, body).map_err(mismatch)?;

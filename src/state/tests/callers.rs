@@ -200,11 +200,11 @@ fn admin_operations_need_a_caller_who_is_an_administrator_now() {
             }
             assert!(is_forbidden(&cluster.run(&demoted, operation.clone())), "{operation:?}");
             assert_eq!(cluster.applied().hash, before);
-            assert_eq!(cluster.run(&root, operation), Ok(Reply::Target));
+            assert_eq!(cluster.run(&root, operation), Ok(Reply::Done));
         }
         let compact = || Operation::Compact(Revision::ZERO);
         assert_eq!(cluster.run(&deleted, compact()), NOT_SIGNED_IN, "the caller did not present the setup secret");
-        assert_eq!(cluster.run(&Principal::setup(), compact()), Ok(Reply::Target));
+        assert_eq!(cluster.run(&Principal::setup(), compact()), Ok(Reply::Done));
     });
 }
 

@@ -295,7 +295,7 @@ fn an_invalid_compaction_is_rejected_and_changes_nothing() {
     assert_eq!(refused, Rejection::NotWritten { requested: Revision::new(2), newest: Revision::new(1) });
     // Neither the compaction revision nor the format level goes back.
     for command in [compact(1), compact(0), operation(Operation::Raise(Level::FIRST))] {
-        assert_eq!(harness.run(command), Ok(Reply::Target));
+        assert_eq!(harness.run(command), Ok(Reply::Done));
         let applied = harness.machine.applied();
         assert_eq!((applied.compacted, applied.level), (Revision::new(1), Level::COMPACTION));
     }

@@ -384,7 +384,7 @@ fn versions_text(versions: &[VersionedRecord]) -> String {
 fn outcome_text(outcome: &Outcome) -> String {
     let reply = match outcome {
         Ok(Reply::Txn(reply)) => reply,
-        Ok(Reply::Target) => return "declared\n".to_owned(),
+        Ok(Reply::Done) => return "declared\n".to_owned(),
         Err(rejection) => return format!("rejected: {rejection}\n"),
     };
     let branch = if reply.succeeded { "" } else { ", failed" };

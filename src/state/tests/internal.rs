@@ -47,7 +47,7 @@ fn raising_the_level_moves_targets_to_internal_records_also_on_replay() {
     harness.replay(|_| ());
     assert_eq!(*harness.machine.applied(), after);
     assert_eq!((after.internal.turn, after.revision), (InternalRevision::new(1), before.revision));
-    assert_eq!(after.targets.declarations_only(), before.targets.declarations_only());
+    assert_eq!(after.targets, before.targets);
     assert_ne!(after.hash, before.hash, "the state hash now covers the targets");
     assert_eq!(internal(&records(&harness.machine.pin())), [(&b"\x01a"[..], 0), (b"\x01b", 1)]);
     // The targets are no longer in the marker.

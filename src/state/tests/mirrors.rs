@@ -348,7 +348,7 @@ fn the_bytes_of_mirrors_stay_readable() {
         MirrorRejection::Invalid("why".to_owned()),
     ];
     let outcomes: Vec<Outcome> =
-        refusals.into_iter().map(|refusal| Err(refusal.into())).chain([Ok(Reply::Target)]).collect();
+        refusals.into_iter().map(|refusal| Err(refusal.into())).chain([Ok(Reply::Done)]).collect();
     let compared = ComparisonResult { at: WallTime::new(1), revision: Revision::new(2), equal: 3, repaired: 4 };
     let mirror = Mirror {
         declaration: "d".into(),

@@ -67,7 +67,7 @@ impl Model {
         if self.level < Level::CHECKED_APPLY {
             self.compacted_before_watches = self.compacted;
         }
-        Ok(Reply::Target)
+        Ok(Reply::Done)
     }
 
     /// Expires leases like `Operation::Expire`, which takes no further lease once three keys are deleted.
@@ -405,7 +405,7 @@ fn check(
     check_internal(&reader.view(), &model.internal())?;
     check_leases(&reader.view(), model)?;
     prop_assert_eq!(reader.lease_count(), model.leases.len() as u64);
-    prop_assert_eq!(&harness.machine.applied().targets.declarations_only(), &model.targets);
+    prop_assert_eq!(&harness.machine.applied().targets, &model.targets);
     let pinned = harness.machine.pin();
     let found = records(&pinned);
     let removed = pinned.applied().removed_hash();
@@ -472,17 +472,17 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
         Step::Membership(byte) => drop(harness.enter(Entry::Membership(Bytes::copy_from_slice(&[byte])))),
         Step::Raise(level) => {
             model.level = model.level.max(Level::new(level));
-            prop_assert_eq!(harness.run(operation(Operation::Raise(Level::new(level)))), Ok(Reply::Target));
+            prop_assert_eq!(harness.run(operation(Operation::Raise(Level::new(level)))), Ok(Reply::Done));
         }
         Step::Target(change) => {
-            let expected = model.targets.apply(&change).map(|()| Reply::Target);
+            let expected = model.targets.apply(&change).map(|()| Reply::Done);
             prop_assert_eq!(harness.run(operation(Operation::Target(change))), expected);
         }
         Step::Expire(leases) => {
             model.expire(&leases);
             let term = super::harness::position(0).term;
             let turn = harness.machine.applied().internal.turn;
-            prop_assert_eq!(harness.run(operation(Operation::Expire { leases, term, turn })), Ok(Reply::Target));
+            prop_assert_eq!(harness.run(operation(Operation::Expire { leases, term, turn })), Ok(Reply::Done));
         }
         Step::Checkpoint => {
             let report = harness.checkpoint().unwrap();

@@ -50,7 +50,7 @@ fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<Requ
     let outcome =
         harness.run(Command { request, ..command(txn) }).map_err(PastReads::explain).map(|reply| match reply {
             Reply::Txn(reply) => Reply::Txn(reads.complete(reply)),
-            Reply::Target => reply,
+            Reply::Done => reply,
         });
     (outcome, harness.engine.rows_read() - before)
 }

@@ -93,7 +93,7 @@ impl QuotaModel {
                 rule.counting = rule.counting.map(|(since, before)| (since, before || force));
             }
         }
-        Ok(Reply::Target)
+        Ok(Reply::Done)
     }
 
     fn count(&mut self) -> Vec<Outcome> {
@@ -110,7 +110,7 @@ impl QuotaModel {
                 self.quotas.remove(&prefix);
                 return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes });
             }
-            Ok(Reply::Target)
+            Ok(Reply::Done)
         };
         uncounted.into_iter().map(count).collect()
     }
@@ -160,7 +160,7 @@ fn run(harness: &mut Harness, reference: &mut QuotaModel, step: Step) -> Result<
         }
         Step::Remove(prefix) => {
             let no_such = Rejection::NoSuchQuota { prefix: prefix.clone() };
-            let expected = reference.quotas.remove(&prefix).map(|_| Reply::Target).ok_or(no_such);
+            let expected = reference.quotas.remove(&prefix).map(|_| Reply::Done).ok_or(no_such);
             prop_assert_eq!(harness.run(operation(Operation::Quota(QuotaChange::Remove { prefix }))), expected);
         }
         Step::Count => {

@@ -42,9 +42,9 @@ fn at_level(level: u8) -> Harness {
 
 /// The state that replicas must agree on. It excludes the progress of physical compaction, which is local.
 fn replicated(applied: &Applied) -> impl PartialEq + std::fmt::Debug + use<> {
-    let ExtendedState { level, quotas, users, mirrors, timeline, internal, .. } = ExtendedState::clone(applied);
+    let Applied { level, targets, quotas, users, mirrors, timeline, internal, .. } = applied.clone();
     let counters = (applied.position, applied.revision, applied.compacted, applied.hash, internal.turn, level);
-    (counters, applied.targets.declarations_only(), quotas, users, mirrors, timeline)
+    (counters, targets, quotas, users, mirrors, timeline)
 }
 
 fn assert_survives_snapshot(harness: &Harness, path: &Path) {

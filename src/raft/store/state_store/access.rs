@@ -119,7 +119,7 @@ impl Publisher {
     pub(super) fn new(applied: &Applied) -> Self {
         Self {
             applied: latest_value::Sender::new(applied.into()),
-            targets: latest_value::Sender::new(applied.targets.declarations_only()),
+            targets: latest_value::Sender::new(applied.targets.clone()),
             levels: latest_value::Sender::new(applied.level),
             quotas: latest_value::Sender::new(applied.quotas.clone()),
             internal_revisions: latest_value::Sender::new(applied.internal.turn),
@@ -131,37 +131,22 @@ impl Publisher {
     /// Publishes the applied state to all subscribers.
     pub(super) fn publish(&self, applied: &Applied) {
         // The applied position is published last, so a task that sees it also sees all these changes.
-        self.targets.send_if_modified(|targets| {
-            let changed = !targets.is_same(&applied.targets);
-            if changed {
-                *targets = applied.targets.declarations_only();
-            }
-            changed
-        });
-        self.levels.send_if_modified(|level| std::mem::replace(level, applied.level) != applied.level);
-        self.quotas.send_if_modified(|quotas| {
-            let changed = !quotas.is_copy_of(&applied.quotas);
-            if changed {
-                quotas.clone_from(&applied.quotas);
-            }
-            changed
-        });
-        self.users.send_if_modified(|users| {
-            let changed = !users.is_copy_of(&applied.users);
-            if changed {
-                users.clone_from(&applied.users);
-            }
-            changed
-        });
-        self.mirrors.send_if_modified(|mirrors| {
-            let changed = !mirrors.is_copy_of(&applied.mirrors);
-            if changed {
-                mirrors.clone_from(&applied.mirrors);
-            }
-            changed
-        });
-        let turn = applied.internal.turn;
-        self.internal_revisions.send_if_modified(|before| std::mem::replace(before, turn) != turn);
+        send_if_changed(&self.targets, &applied.targets, Targets::eq);
+        send_if_changed(&self.levels, &applied.level, Level::eq);
+        send_if_changed(&self.quotas, &applied.quotas, Quotas::is_copy_of);
+        send_if_changed(&self.users, &applied.users, Users::is_copy_of);
+        send_if_changed(&self.mirrors, &applied.mirrors, Mirrors::is_copy_of);
+        send_if_changed(&self.internal_revisions, &applied.internal.turn, InternalRevision::eq);
         self.applied.send_replace(applied.into());
     }
+}
+
+fn send_if_changed<T: Clone>(channel: &latest_value::Sender<T>, value: &T, is_same: impl Fn(&T, &T) -> bool) {
+    channel.send_if_modified(|sent| {
+        let has_changed = !is_same(sent, value);
+        if has_changed {
+            sent.clone_from(value);
+        }
+        has_changed
+    });
 }

@@ -40,7 +40,7 @@ impl Machine {
 
     fn change(&mut self, change: UserChange) -> Result<(), Denial> {
         match self.run(Principal::System, Operation::Users(change)) {
-            Ok(Reply::Target) => Ok(()),
+            Ok(Reply::Done) => Ok(()),
             Err(Rejection::Denied(denial)) => Err(denial),
             other => panic!("{other:?}"),
         }

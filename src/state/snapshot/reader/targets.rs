@@ -29,7 +29,7 @@ impl SnapshotReader {
 
     /// The users, roles and tokens. Call it before the first record.
     pub(crate) fn user_records(self) -> Result<UserRecords, SnapshotError> {
-        let level = self.meta.targets.extended.level;
+        let level = self.meta.level;
         UserRecords::new(level, self.internal_records(&RECORD_KINDS)?)
             .map_err(|_| SnapshotError::damaged(0, "a user, role or token can't be decoded"))
     }

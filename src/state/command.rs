@@ -2,35 +2,32 @@
 //!
 //! All types are plain data, encoded with postcard inside a versioned batch (`batch`). The same commands have the same
 //! outcomes on every replica. Postcard is not self-describing, so variants and fields may only be appended, together
-//! with a new command kind (`Operation::kind`). `machine` applies commands, `rejection` lists the rejections, and
-//! `txn_limits` limits the shape of a transaction.
+//! with a new command kind. `operations` lists the operations, `replicated` says what each one declares, and `rejection`
+//! lists the rejections.
 
 pub(super) mod batch;
 pub(super) mod copies;
 pub(super) mod cost;
 pub(super) mod log_entry;
 pub(super) mod nesting;
+mod operations;
 pub(super) mod rejection;
 mod replica_fault;
+pub(super) mod replicated;
 pub(super) mod txn_limits;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::access::caller::Principal;
-use super::access::users::UserChange;
-use super::internal::backup_targets::TargetChange;
-use super::internal::mirrors::MirrorChange;
-use super::internal::quotas::QuotaChange;
-use super::level::Level;
 use super::mvcc::record::{Record, RecordMeta};
 use crate::codec::shared;
-use crate::types::{InternalRevision, Key, LeaseId, Revision, Selector, Term, WallTime};
+use crate::types::{Key, LeaseId, Revision, Selector, WallTime};
+pub use operations::Operation;
 use rejection::Rejection;
 
 /// One client command, as stored in the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Command {
     /// When the leader proposed it, on the leader's clock: the only time the state machine knows. Zero until stamped.
     pub proposed_at: WallTime,
@@ -57,54 +54,6 @@ pub struct RequestId {
     pub key: String,
     /// A digest of the request, which detects reuse of the key for a different request.
     pub fingerprint: u128,
-}
-
-/// What a command does.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub enum Operation {
-    /// Atomic reads and writes of keys. A single put or delete is a transaction with one operation.
-    Txn(Txn),
-    /// Changes the declared backup targets. Needs batch format 2.
-    Target(TargetChange),
-    /// Raises the format level. Needs batch format 3.
-    Raise(Level),
-    /// Compacts history below a revision. Needs batch format 3.
-    Compact(Revision),
-    /// Changes quotas. Needs batch format 4.
-    Quota(QuotaChange),
-    /// Removes expired leases, up to the limit for one command. The others stay. Needs batch format 5.
-    Expire {
-        /// The expired leases.
-        leases: Vec<LeaseId>,
-        /// The term in which the leader saw them expire. A later leader has restarted their TTLs.
-        term: Term,
-        /// The internal revision at which the leader saw the leases expire. A lease renewed since then is kept.
-        turn: InternalRevision,
-    },
-    /// Changes users, roles and tokens. Needs batch format 5.
-    Users(UserChange),
-    /// Changes a mirror or a feed. Needs batch format 5.
-    Mirror(MirrorChange),
-    /// A transaction whose changes are numbered in the order of its operations, not of their keys. From format level 11
-    /// on.
-    OrderedTxn(Txn),
-    /// Records the id of a directory that the cluster archives to. From format level 12 on.
-    BackupDirectory {
-        /// The normalized URL.
-        url: String,
-        /// The id that a member has found there.
-        id: u64,
-        /// Whether it replaces a recorded id.
-        replaces: bool,
-    },
-}
-
-impl Operation {
-    /// The transaction, if this is one.
-    pub(crate) const fn txn(&self) -> Option<&Txn> {
-        if let Self::Txn(txn) | Self::OrderedTxn(txn) = self { Some(txn) } else { None }
-    }
 }
 
 /// How the changes of one revision are numbered. etcd's watches deliver them in that order.
@@ -151,7 +100,7 @@ pub enum CompareTarget {
     /// The lease the key is attached to.
     Lease(LeaseId),
     /// A comparison that must hold for every key in a range, which starts at the comparison's key. An empty range is
-    /// compared like an absent key. From [`Level::EXTENDED_TXNS`] on.
+    /// compared like an absent key. From `Level::EXTENDED_TXNS` on.
     Every {
         /// The exclusive end of the range; `None` for no end.
         end: Option<Bytes>,
@@ -205,7 +154,7 @@ pub enum TxnOp {
         /// One key or a range.
         selector: Selector,
     },
-    /// A put that can keep the key's value or lease, and return the previous record. From [`Level::EXTENDED_TXNS`] on,
+    /// A put that can keep the key's value or lease, and return the previous record. From `Level::EXTENDED_TXNS` on,
     /// like all variants that follow.
     Update {
         /// The key. It must exist if its value or lease is kept.
@@ -228,7 +177,7 @@ pub enum TxnOp {
     /// A nested transaction. Its comparisons see the state before the outermost transaction. Its operations see the
     /// effects of earlier ones.
     Txn(#[serde(deserialize_with = "nesting::nested")] Box<Txn>),
-    /// Grants a lease. From [`Level::LEASES`] on, like all variants that follow.
+    /// Grants a lease. From `Level::LEASES` on, like all variants that follow.
     Grant {
         /// The id, which must be unused.
         lease: LeaseId,
@@ -260,7 +209,7 @@ pub struct Query {
     /// One key or a range.
     pub selector: Selector,
     /// The most records returned, 0 to [`PAGE_RECORDS_MAX`](crate::types::limits::PAGE_RECORDS_MAX); with 0 keys are
-    /// only counted. From [`Level::CHECKED_APPLY`] on it may be any number.
+    /// only counted. From `Level::CHECKED_APPLY` on it may be any number.
     pub limit: u32,
     /// Whether to omit the values. The records then have empty values.
     pub keys_only: bool,

@@ -29,6 +29,7 @@ pub(crate) use access::users::{
 pub use apply::machine::StateMachine;
 pub(crate) use apply::txn::LARGE_REPLY_BYTES_MAX;
 pub use apply::txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
+pub use apply::txn_command::OrderedTxn;
 pub(crate) use apply::write_counts::WriteCounts;
 pub use command::batch::{Batch, BatchError};
 pub(crate) use command::copies::CopyEstimate;
@@ -52,9 +53,10 @@ pub(crate) use disk::long_values::repair::{ValueCopy, WantedValue, WantedValues}
 pub(crate) use disk::lost_values::LostValues;
 pub use disk::pinned::PinnedState;
 pub(crate) use disk::slice::{Slice, SliceContents, SliceEntry};
+pub use internal::backup_directories::BackupDirectory;
 pub use internal::backup_targets::{TARGET_BYTES_MAX, TARGETS_MAX, TargetChange, Targets};
 pub use internal::internal_keys::{InternalKey, InternalMark};
-pub use internal::leases::Lease;
+pub use internal::leases::{Expiry, Lease};
 pub use internal::mirrors::{
     ComparisonProgress, ComparisonResult, LeasedStep, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress, MirrorStep,
     Mirrors, SourceLease,

@@ -19,8 +19,8 @@ use crate::clock::{self, Instant};
 use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;
-use crate::state::Level;
 use crate::state::command::Operation;
+use crate::state::{BackupDirectory, Level};
 use crate::{host, storage};
 
 /// How often a directory in use is checked.
@@ -179,7 +179,8 @@ impl Directories {
             return;
         }
         let submitter = self.submitter.clone();
-        let operation = Operation::BackupDirectory { url: address::normal(repository.url()), id, replaces };
+        let operation =
+            Operation::BackupDirectory(BackupDirectory { url: address::normal(repository.url()), id, replaces });
         let propose = async move { submitter.command(operation, clock::now() + REQUEST_TIMEOUT).await.is_ok() };
         if self.in_node_runtime(propose).await {
             self.catch_up().await;

@@ -35,7 +35,7 @@ use crate::node::peer_call::Address as _;
 use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::rate_limit::RetryGate;
 use crate::state::command::Operation;
-use crate::state::{Lease, Level};
+use crate::state::{Expiry, Lease, Level};
 use crate::storage;
 use crate::transport::Transport;
 use crate::types::{ClusterId, InternalRevision, LeaseId, Term};
@@ -464,7 +464,8 @@ impl LeaseManager {
         ExpiredLeases { leases, term, internal_revision }: ExpiredLeases,
     ) {
         let deadline = clock::now() + TIMEOUT;
-        let propose = |leases| submitter.command(Operation::Expire { leases, term, turn: internal_revision }, deadline);
+        let propose =
+            |leases| submitter.command(Operation::Expire(Expiry { leases, term, turn: internal_revision }), deadline);
         let outcomes = futures::future::join_all(self.expiry_commands(&leases).await.into_iter().map(propose)).await;
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             tracing::debug!(%error, "can't revoke expired leases; retrying");

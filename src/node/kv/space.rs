@@ -16,8 +16,8 @@ use crate::host;
 use crate::node::cluster::probes::{INTERVAL, Prober};
 use crate::node::request::WriteError;
 use crate::raft::{DiskReport, RaftNode};
-use crate::state::command::{Command, Operation};
-use crate::state::{CopyEstimate, INLINE_COST_MAX, MirrorChange, MirrorStep, TxnOp};
+use crate::state::command::Command;
+use crate::state::{CopyEstimate, INLINE_COST_MAX, TxnOp};
 use crate::types::NodeId;
 
 const COPIES: u64 = DiskReport::COPIES;
@@ -72,11 +72,8 @@ impl Demand {
 
 /// The bytes that a command adds; `None` if it only deletes or compacts, or is one of the small admin commands.
 fn added_bytes(command: &Command) -> Option<u64> {
-    let of_step = |step: &MirrorStep| -> usize {
-        step.writes.iter().filter_map(|(key, value)| Some(key.len() + value.as_ref()?.len() + OPERATION_BYTES)).sum()
-    };
-    let bytes = match &command.operation {
-        Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
+    let bytes = match command.operation.txn() {
+        Some(txn) => {
             let adds = |op: &TxnOp| match op {
                 TxnOp::Put { .. } | TxnOp::Update { .. } | TxnOp::PutFor { .. } | TxnOp::Grant { .. } => true,
                 // With an idempotency key, the response is stored and takes space. A delete's response is negligible.
@@ -86,9 +83,7 @@ fn added_bytes(command: &Command) -> Option<u64> {
             let size = txn.has(&adds).then(|| txn.size())?;
             size.bytes + size.parts * OPERATION_BYTES + command.request.as_ref().map_or(0, |request| request.key.len())
         }
-        Operation::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().map(of_step).sum(),
-        Operation::Mirror(MirrorChange::TakeLeased { steps, .. }) => steps.iter().map(|one| of_step(&one.step)).sum(),
-        _ => 0,
+        None => command.carried_values().iter().map(|(key, value)| key.len() + value.len() + OPERATION_BYTES).sum(),
     };
     (bytes > 0).then_some(bytes as u64)
 }
@@ -185,7 +180,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::state::{MirrorProgress, Principal};
+    use crate::state::command::Operation;
+    use crate::state::{MirrorChange, MirrorProgress, MirrorStep, Principal};
     use crate::types::WallTime;
 
     const FREE: DiskReport = DiskReport { is_short: false, is_freeing: false, spare: 1_000, measured_at: 500 };

@@ -13,7 +13,7 @@ use crate::node::context::Context;
 use crate::node::request::WriteError;
 use crate::raft::RaftNode;
 use crate::state::command::{ChangeOrder, Command, Operation};
-use crate::state::{Level, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
+use crate::state::{Level, OrderedTxn, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
 use crate::types::WallTime;
 
 /// The write path of transactions.
@@ -44,7 +44,7 @@ impl Writer {
         let is_ordered = order == ChangeOrder::AsWritten
             && txn.has_several_operations()
             && raft.reader().applied().level >= Level::ORDERED_TXNS;
-        let operation = if is_ordered { Operation::OrderedTxn(txn) } else { Operation::Txn(txn) };
+        let operation = if is_ordered { Operation::OrderedTxn(OrderedTxn(txn)) } else { Operation::Txn(txn) };
         // The leader stamps the time when it proposes.
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation };
         match submitter.submit(command, deadline).await? {

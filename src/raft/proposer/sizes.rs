@@ -3,7 +3,7 @@
 //! A command is never underestimated. Future results can only be guessed, so [`outcomes_that_fit`] bounds their actual
 //! size.
 
-use crate::state::command::{Command, Operation};
+use crate::state::command::Command;
 use crate::state::{OpReply, Outcome, REPLY_OVERHEAD_BYTES, Record, Rejection, Reply, TXN_REPLY_BYTES_MAX, Txn, TxnOp};
 use crate::types::Selector;
 
@@ -18,45 +18,21 @@ const GET_REPLY_BYTES: usize = 256 * 1024;
 /// The weight of a range operation, in bytes. It covers the response and the time to apply it, so deletes count too.
 const RANGE_REPLY_BYTES: usize = 2 * 1024 * 1024;
 
-/// The most variable-length fields in a user or role command. A role with its permissions has the most.
-const USER_PARTS_MAX: usize = 256;
-
 /// An upper bound for a command's encoded size. Every part whose length a client controls must be counted. Otherwise a
 /// few commands could make an entry too large for a message or for the log.
 pub(in crate::raft) fn payload_bytes(command: &Command) -> usize {
-    let request = command.request.as_ref().map_or(0, |request| request.key.len());
-    command.principal.payload_len() + request + operation_bytes(&command.operation)
-}
-
-fn operation_bytes(operation: &Operation) -> usize {
-    let txn = match operation {
-        Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn,
-        Operation::Target(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
-        Operation::Quota(change) => return change.payload_len() + PART_OVERHEAD_BYTES,
-        Operation::Users(change) => return change.payload_len() + USER_PARTS_MAX * PART_OVERHEAD_BYTES,
-        Operation::Mirror(change) => return change.payload_len() + (2 + change.parts()) * PART_OVERHEAD_BYTES,
-        Operation::BackupDirectory { url, .. } => return url.len() + PART_OVERHEAD_BYTES,
-        Operation::Raise(_) | Operation::Compact(_) => return PART_OVERHEAD_BYTES,
-        Operation::Expire { leases, .. } => return (1 + leases.len()) * PART_OVERHEAD_BYTES,
+    let Some(txn) = command.operation.txn() else {
+        return PART_OVERHEAD_BYTES + postcard::serialized_size(command).expect("plain data is always serialized");
     };
+    let request = command.request.as_ref().map_or(0, |request| request.key.len());
     let size = txn.size();
-    size.bytes + PART_OVERHEAD_BYTES * (1 + size.parts)
+    command.principal.payload_len() + request + size.bytes + PART_OVERHEAD_BYTES * (1 + size.parts)
 }
 
 /// The expected maximum size of a command's response, in bytes, whichever branch runs. Commands that read large values
 /// or ranges therefore fill an entry sooner.
 pub(in crate::raft) fn reply_weight(command: &Command) -> usize {
-    let txn = match &command.operation {
-        Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn,
-        Operation::Target(_)
-        | Operation::BackupDirectory { .. }
-        | Operation::Raise(_)
-        | Operation::Compact(_)
-        | Operation::Quota(_)
-        | Operation::Users(_)
-        | Operation::Mirror(_)
-        | Operation::Expire { .. } => return REPLY_OVERHEAD_BYTES,
-    };
+    let Some(txn) = command.operation.txn() else { return REPLY_OVERHEAD_BYTES };
     (REPLY_OVERHEAD_BYTES + branch_weight(txn)).min(TXN_REPLY_BYTES_MAX)
 }
 
@@ -162,6 +138,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::state::command::Operation;
     use crate::state::{
         Batch, Compare, CompareOperator, CompareTarget, Principal, Query, RecordMeta, SortBy, Span, TxnReply,
     };

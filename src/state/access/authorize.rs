@@ -11,10 +11,8 @@ use super::permissions::{KeySpan, Permission, is_claim_at};
 use super::txn_access::{ClaimRead, claim_lease_of};
 use super::users::{LeaseLookup, UserChange, UserEdit, Users};
 use crate::state::command::rejection::{Denial, MirrorRejection, Rejection, TxnAbort};
-use crate::state::command::{Command, CompareOperator, CompareTarget, Operation, Txn, TxnOp};
+use crate::state::command::{Command, CompareOperator, CompareTarget, Txn, TxnOp};
 use crate::state::internal::leases::{KEYS_AT_ONCE, LeaseState};
-use crate::state::internal::mirrors::MirrorChange;
-use crate::state::internal::quotas::QuotaChange;
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::store::Store;
@@ -47,6 +45,45 @@ impl Command {
         } else {
             Level::CHECKED_APPLY
         }
+    }
+}
+
+/// Authorizes the operation of one caller, by the rules of a format level that is at least [`Level::CHECKED_APPLY`].
+pub(in crate::state) struct Authorizer<'a> {
+    users: &'a Users,
+    principal: &'a Principal,
+    level: Level,
+    now: WallTime,
+    state: LeaseState<'a>,
+}
+
+impl Authorizer<'_> {
+    /// Checks an admin request.
+    pub(in crate::state) fn admin(&self) -> Result<(), TxnAbort> {
+        Ok(self.users.check_admin(self.principal, self.now)?)
+    }
+
+    /// Checks an operation that no client can request, and that the log may have without a principal.
+    pub(in crate::state) fn admin_or_anonymous(&self) -> Result<(), TxnAbort> {
+        if *self.principal == Principal::Anonymous { Ok(()) } else { self.admin() }
+    }
+
+    pub(in crate::state) fn user_change(&self, change: &UserChange) -> Result<(), TxnAbort> {
+        Ok(self.users.check_user_change(self.principal, change, self.now)?)
+    }
+
+    pub(in crate::state) fn txn(&self, txn: &Txn) -> Result<(), TxnAbort> {
+        let Self { users, principal, level, now, ref state } = *self;
+        if !users.auth_enabled() || *principal == Principal::System {
+            return Ok(());
+        }
+        users.check_credential(principal, now)?;
+        if level >= Level::OWN_CLAIMS {
+            users.check_claim_reads(principal, txn, state)?;
+        }
+        users.check_txn(principal, txn, level, state)?;
+        users.check_claims(principal, txn)?;
+        users.check_lease_keys(principal, txn, level, state)
     }
 }
 
@@ -133,47 +170,6 @@ impl Users {
             // Another user's token is reported like one that does not exist.
             UserChange::RemoveToken { id } => Err(Denial::Unknown { kind: "token".to_owned(), name: id.clone() }),
             _ => Err(refusal),
-        }
-    }
-
-    /// Authorizes a command by the rules of `level`, which is at least [`Level::CHECKED_APPLY`].
-    fn check_command(
-        &self,
-        command: &Command,
-        level: Level,
-        now: WallTime,
-        state: &LeaseState<'_>,
-    ) -> Result<(), TxnAbort> {
-        let principal = &command.principal;
-        match &command.operation {
-            Operation::Txn(_) | Operation::OrderedTxn(_) if !self.auth_enabled() || *principal == Principal::System => {
-                Ok(())
-            }
-            Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
-                self.check_credential(principal, now)?;
-                if level >= Level::OWN_CLAIMS {
-                    self.check_claim_reads(principal, txn, state)?;
-                }
-                self.check_txn(principal, txn, level, state)?;
-                self.check_claims(principal, txn)?;
-                self.check_lease_keys(principal, txn, level, state)
-            }
-            Operation::Users(change) => Ok(self.check_user_change(principal, change, now)?),
-            // No client can request these, and programs before level 9 propose them without a principal.
-            Operation::Expire { .. }
-            | Operation::Quota(QuotaChange::Count { .. })
-            | Operation::Mirror(MirrorChange::Take { .. })
-                if *principal == Principal::Anonymous =>
-            {
-                Ok(())
-            }
-            Operation::Target(_)
-            | Operation::BackupDirectory { .. }
-            | Operation::Raise(_)
-            | Operation::Compact(_)
-            | Operation::Quota(_)
-            | Operation::Expire { .. }
-            | Operation::Mirror(_) => Ok(self.check_admin(principal, now)?),
         }
     }
 
@@ -431,7 +427,8 @@ pub(in crate::state) fn at_apply(store: &Store, applied: &Applied, command: &Com
             // Proposed before the raise, without its credential. The proposing node sends it again with the credential.
             return Err(Denial::NotSignedIn.into());
         }
-        return applied.users.check_command(command, level, command.proposed_at, &state);
+        let Command { principal, operation, proposed_at, .. } = command;
+        return operation.authorize(&Authorizer { users: &applied.users, principal, level, now: *proposed_at, state });
     }
     if command.principal.credential().is_some() {
         return Err(Rejection::LevelTooLow { level, needed }.into());
@@ -452,7 +449,9 @@ impl StateView {
         command: &Command,
         now: WallTime,
     ) -> Result<Result<(), Rejection>, Error> {
-        TxnAbort::split(users.check_command(command, Level::NEWEST, now, &self.lease_state()))
+        let Command { principal, operation, .. } = command;
+        let state = self.lease_state();
+        TxnAbort::split(operation.authorize(&Authorizer { users, principal, level: Level::NEWEST, now, state }))
     }
 
     /// Whether a get may return these keys to the caller: by the `read` permission, or as its own lock claim.

@@ -80,13 +80,6 @@ impl KeyScope {
             _ => self.range(),
         }
     }
-
-    pub(in crate::state) fn payload_len(&self) -> usize {
-        match self {
-            Self::Prefix(bytes) | Self::Key(bytes) => bytes.len(),
-            Self::Range { start, end } => start.len() + end.as_ref().map_or(0, Bytes::len),
-        }
-    }
 }
 
 #[cfg(test)]

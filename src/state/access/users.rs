@@ -28,7 +28,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(in crate::state) use self::apply::{RECORD_KINDS, apply, from_records, load, stop_copying_without_mirror};
+pub(in crate::state) use self::apply::{RECORD_KINDS, from_records, load, stop_copying_without_mirror};
 pub(crate) use self::copy_plan::{ClashReason, CopyContext, CopyPlan};
 use self::copy_state::Copies;
 #[cfg(test)]
@@ -154,23 +154,6 @@ impl UserChange {
             Self::Edit(UserEdit::Copy(_)) => Level::USER_COPIES,
             Self::Edit(_) => Level::CHECKED_APPLY,
             _ => Level::USERS,
-        }
-    }
-
-    /// Bytes of names and hashes.
-    #[must_use]
-    pub fn payload_len(&self) -> usize {
-        let of_token = |id: &String, token: &Token| id.len() + token.user.len() + token.note.len() + token.digest.len();
-        match self {
-            Self::TurnOn { id, token } | Self::AddToken { id, token } => of_token(id, token),
-            Self::TurnOff => 0,
-            Self::Edit(edit) => edit.payload_len(),
-            Self::SetRole { name, grants } => name.len() + grants.iter().map(|grant| grant.prefix.len()).sum::<usize>(),
-            Self::SetUser { name, roles, password } => {
-                let roles = roles.iter().flatten().map(String::len).sum::<usize>();
-                name.len() + roles + password.as_ref().map_or(0, String::len)
-            }
-            Self::RemoveRole { name } | Self::RemoveUser { name } | Self::RemoveToken { id: name } => name.len(),
         }
     }
 }

@@ -12,68 +12,27 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
-use super::txn::{self, commit_effects};
-use crate::state::access::caller::Principal;
 use crate::state::access::{authorize, users};
-use crate::state::command::rejection::{Rejection, TxnAbort};
-use crate::state::command::{ChangeOrder, Command, Operation, Outcome, Reply, Txn};
+use crate::state::command::rejection::TxnAbort;
+use crate::state::command::replicated::ApplyContext;
+use crate::state::command::{Command, Outcome};
 use crate::state::config::StateConfig;
 use crate::state::disk::checkpoint::Checkpointer;
 use crate::state::disk::compaction::CompactionState;
 use crate::state::disk::pinned::PinnedState;
 use crate::state::disk::value_origins::ValueOrigins;
 use crate::state::internal;
-use crate::state::internal::internal_keys::{InternalChanges, InternalKey};
-use crate::state::internal::{backup_directories, leases, mirrors, responses};
+use crate::state::internal::{leases, mirrors};
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::space::RecordSpace;
 use crate::state::mvcc::store::Store;
-use crate::state::read::past_reads::PastReads;
 use crate::state::read::reader::StateReader;
 use crate::storage::{Engine, Error, Section};
-use crate::types::{LogPosition, Revision, Term, WallTime};
+use crate::types::{LogPosition, Revision, Term};
 
 /// The cache size for internal records is the cache size for user records divided by this.
 const INTERNAL_CACHE_DIVISOR: usize = 8;
-
-impl Applied {
-    /// Raises the format level. A level that is not higher changes nothing.
-    fn raise(&mut self, level: Level, at: WallTime) {
-        if self.level < Level::COMPACTION && level >= Level::COMPACTION {
-            // The first sample of the timeline covers everything that was written before this level.
-            let revision = self.revision;
-            self.timeline.note(at, revision, 0);
-        }
-        self.level = self.level.max(level);
-    }
-
-    /// Advances the compaction revision. From [`Level::CHECKED_APPLY`] on, a revision that is already compacted is
-    /// rejected, as etcd's clients expect.
-    fn compact(&mut self, revision: Revision) -> Result<(), Rejection> {
-        if self.level < Level::COMPACTION {
-            return Err(Rejection::LevelTooLow { level: self.level, needed: Level::COMPACTION });
-        }
-        if revision > self.revision {
-            return Err(Rejection::NotWritten { requested: revision, newest: self.revision });
-        }
-        if self.level >= Level::CHECKED_APPLY && self.compacted > Revision::ZERO && revision <= self.compacted {
-            return Err(Rejection::Compacted { requested: revision, oldest: self.compacted });
-        }
-        let oldest = self.compacted.max(revision);
-        self.compacted = oldest;
-        self.timeline.forget_before(oldest);
-        Ok(())
-    }
-}
-
-impl Command {
-    /// Whether this command moves an empty store from revision 0 to 1, where an empty etcd starts. From
-    /// [`Level::CHECKED_APPLY`] on, an empty transaction by the system principal without an idempotency key does so.
-    fn takes_first_revision(&self, txn: &Txn) -> bool {
-        self.principal == Principal::System && self.request.is_none() && *txn == Txn::default()
-    }
-}
 
 /// Whether a valid state may have no record at its newest revision. Compaction may have removed a tombstone, or a
 /// restore may have bumped the revision. Revision 1 and the revision of a replica `fault` may also exist without a
@@ -87,118 +46,14 @@ pub(in crate::state) fn may_lack_newest_record(
     compacted >= revision || revision == fault || (revision == Revision::new(1) && level >= Level::CHECKED_APPLY)
 }
 
-/// Writes the named backup targets to internal records, if the format level has those.
-fn store_targets<'a>(
-    internal: &RecordSpace,
-    applied: &mut Applied,
-    names: impl IntoIterator<Item = &'a str>,
-) -> Result<(), Error> {
-    if applied.level < Level::INTERNAL_RECORDS {
-        return Ok(());
-    }
-    let mut changes = InternalChanges::default();
-    for name in names {
-        changes.set(InternalKey::Target(name), applied.targets.get(name).cloned());
-    }
-    internal::change(internal, applied, changes)
-}
-
 /// Applies one command.
 ///
-/// The outer error is a failure of the local disk, and stops this node. A fault in the command is a [`Rejection`]
-/// inside the [`Outcome`].
+/// The outer error is a failure of the local disk, and stops this node. A fault in the command is a rejection inside
+/// the [`Outcome`].
 fn apply_command(store: &Store, applied: &mut Applied, term: Term, command: &Command) -> Result<Outcome, Error> {
     // Authorize before a stored response is looked up, because that discloses what the transaction read.
-    if let Err(rejection) = TxnAbort::split(authorize::at_apply(store, applied, command))? {
-        return Ok(Err(rejection));
-    }
-    if let Err(rejection) = command.operation.check_storable(applied.level) {
-        return Ok(Err(rejection));
-    }
-    let outcome = match &command.operation {
-        Operation::OrderedTxn(_) if applied.level < Level::ORDERED_TXNS => {
-            Err(Rejection::LevelTooLow { level: applied.level, needed: Level::ORDERED_TXNS })
-        }
-        Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
-            return Ok(match write(store, applied, command, txn)? {
-                Err(rejection) if applied.level >= Level::CHECKED_APPLY => {
-                    Err(applied.users.redact(&command.principal, rejection))
-                }
-                outcome => outcome,
-            });
-        }
-        Operation::Target(change) => {
-            let outcome = applied.targets.apply(change);
-            if outcome.is_ok() {
-                store_targets(&store.internal, applied, [change.name()])?;
-            }
-            outcome
-        }
-        Operation::BackupDirectory { url, id, replaces } => {
-            backup_directories::record(&store.internal, applied, url, *id, *replaces)?
-        }
-        Operation::Raise(level) => {
-            let before = applied.level;
-            applied.raise(*level, command.proposed_at);
-            if before < Level::INTERNAL_RECORDS {
-                let targets = applied.targets.clone();
-                store_targets(&store.internal, applied, targets.iter().map(|(name, _)| name))?;
-            }
-            Ok(())
-        }
-        Operation::Compact(revision) => applied.compact(*revision),
-        Operation::Quota(change) => applied.change_quotas(change),
-        Operation::Users(change) => {
-            users::apply(&store.internal, applied, change, &command.principal, command.proposed_at)?
-        }
-        Operation::Mirror(change) => mirrors::apply(store, applied, change, command.proposed_at)?,
-        // Ignore an expiry that a deposed leader detected: it has not seen the keep-alives since its term ended.
-        Operation::Expire { term: detected_in, .. } if *detected_in != term => Ok(()),
-        Operation::Expire { leases, turn, .. } => match leases::expire(store, applied, leases, *turn)? {
-            Ok(effects) => commit_effects(store, applied, effects, command.proposed_at).map(drop).map(Ok)?,
-            Err(rejection) => Err(rejection),
-        },
-    };
-    Ok(outcome.map(|()| Reply::Done))
-}
-
-/// Applies a transaction, unless it is a retry of one that was already applied.
-fn write(store: &Store, applied: &mut Applied, command: &Command, txn: &Txn) -> Result<Outcome, Error> {
-    if applied.revision == Revision::ZERO && applied.level >= Level::CHECKED_APPLY && command.takes_first_revision(txn)
-    {
-        applied.revision = Revision::new(1);
-    }
-    if let Some(revision) = command.fault_revision(applied) {
-        applied.revision = revision;
-        mirrors::record_fault(store, applied)?;
-    }
-    let (request, past_reads) = match command.request.as_ref().map(|request| PastReads::detach(request, applied.level))
-    {
-        Some(Ok((request, past_reads))) => (Some(request), past_reads),
-        Some(Err(rejection)) => return Ok(Err(rejection)),
-        None => (None, PastReads::default()),
-    };
-    if let Some(request) = &request
-        && let Some(stored) = responses::find_outcome(&store.internal, applied, &command.principal, request)?
-    {
-        return Ok(stored.map(Reply::Txn));
-    }
-    let order =
-        if let Operation::OrderedTxn(_) = command.operation { ChangeOrder::AsWritten } else { ChangeOrder::ByKey };
-    let mut effects = match txn::execute(store, txn, applied, &command.principal, order)? {
-        Ok(effects) => effects,
-        Err(rejection) => return Ok(Err(rejection)),
-    };
-    if let Some(request) = &request {
-        effects.reply = past_reads.complete(effects.reply);
-        let internal = &mut effects.internal;
-        if let Err(rejection) = responses::store(&store.internal, applied, command, request, &effects.reply, internal)?
-        {
-            return Ok(Err(rejection));
-        }
-    }
-    store.count_copies(command, &effects);
-    commit_effects(store, applied, effects, command.proposed_at).map(|reply| Ok(Reply::Txn(reply)))
+    let authorized = authorize::at_apply(store, applied, command);
+    TxnAbort::split(authorized.and_then(|()| command.operation.apply(ApplyContext { store, applied, command, term })))
 }
 
 /// The replicated state machine.

@@ -2,7 +2,9 @@
 
 mod compare;
 pub(super) mod machine;
+mod marker_commands;
 mod replay;
 pub(super) mod txn;
+pub(super) mod txn_command;
 mod txn_reads;
 pub(super) mod write_counts;

@@ -73,16 +73,6 @@ pub(in crate::state) fn execute(
     applied: &Applied,
     principal: &Principal,
     order: ChangeOrder,
-) -> Result<Result<TxnEffects, Rejection>, Error> {
-    TxnAbort::split(run(store, txn, applied, principal, order))
-}
-
-fn run(
-    store: &Store,
-    txn: &Txn,
-    applied: &Applied,
-    principal: &Principal,
-    order: ChangeOrder,
 ) -> Result<TxnEffects, TxnAbort> {
     let level = applied.level;
     let needed = Level::EXTENDED_TXNS;

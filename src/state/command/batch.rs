@@ -10,59 +10,32 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::operations::KINDS;
+use super::replicated::KIND_OF_LEVEL_NINE;
 use super::{Command, Operation};
 use crate::codec::{binary, shared};
 use crate::state::access::caller::Principal;
+use crate::state::access::users::UserChange;
 use crate::state::disk::value_origins::ValueOrigins;
 use crate::state::level::Level;
 use crate::storage::{LINKED_BYTES_MIN, LogOrigin};
 use crate::types::WallTime;
 
 impl Command {
-    fn oldest_format(&self) -> u8 {
-        if self.kind() == KIND_OF_LEVEL_NINE { BATCH_OF_KINDS } else { self.operation.oldest_format() }
-    }
-
+    /// The command kind that a decoder must know.
     fn kind(&self) -> u32 {
         let kind = self.operation.kind();
         if let Principal::Caller(_) = self.principal { kind.max(KIND_OF_LEVEL_NINE) } else { kind }
     }
-}
 
-impl Operation {
-    /// The oldest batch format that can hold this operation.
+    /// The oldest batch format that can hold this command.
     fn oldest_format(&self) -> u8 {
-        match self {
-            Self::Txn(txn) if txn.is_extended() => BATCH_OF_KINDS,
-            Self::Txn(_) => BATCH_OF_TXNS,
-            Self::Target(_) => BATCH_WITH_TARGETS,
-            Self::Raise(_) | Self::Compact(_) => BATCH_WITH_COMPACTION,
-            Self::Quota(_) => BATCH_WITH_QUOTAS,
-            Self::Expire { .. }
-            | Self::Users(_)
-            | Self::Mirror(_)
-            | Self::OrderedTxn(_)
-            | Self::BackupDirectory { .. } => BATCH_OF_KINDS,
-        }
-    }
-
-    /// The command kind that a decoder must know, in batch format 5 and later. Any addition to a command needs a new
-    /// kind.
-    pub(crate) fn kind(&self) -> u32 {
-        match self {
-            Self::Txn(txn) if txn.is_extended() => 5,
-            Self::Txn(_) => 0,
-            Self::Target(_) => 1,
-            Self::Raise(_) => 2,
-            Self::Compact(_) => 3,
-            Self::Quota(_) => 4,
-            Self::Expire { .. } => 6,
-            Self::Users(crate::state::UserChange::Edit(_)) => KIND_OF_LEVEL_NINE,
-            Self::Users(_) => 7,
-            Self::Mirror(change) if change.level() >= Level::CHECKED_APPLY => KIND_OF_LEVEL_NINE,
-            Self::Mirror(_) => 8,
-            Self::OrderedTxn(_) => 10,
-            Self::BackupDirectory { .. } => 11,
+        match self.kind() {
+            0 => BATCH_OF_TXNS,
+            1 => BATCH_WITH_TARGETS,
+            2 | 3 => BATCH_WITH_COMPACTION,
+            4 => BATCH_WITH_QUOTAS,
+            5.. => BATCH_OF_KINDS,
         }
     }
 }
@@ -77,12 +50,6 @@ const BATCH_WITH_QUOTAS: u8 = 4;
 /// corruption.
 const BATCH_OF_KINDS: u8 = 5;
 const BATCH_VERSION: u8 = BATCH_OF_KINDS;
-
-/// The kind of every command that needs [`Level::CHECKED_APPLY`], unless its operation is newer.
-const KIND_OF_LEVEL_NINE: u32 = 9;
-
-/// How many kinds of commands this program knows.
-const KINDS: u32 = 12;
 
 /// Commands that are sent and logged together, encoded once: a version byte, then postcard.
 ///
@@ -196,7 +163,7 @@ impl Batch {
     pub(crate) fn auth_switches(&self) -> impl Iterator<Item = bool> {
         /// No valid command that switches authentication is longer.
         const COMMAND_BYTES_MAX: usize = 1_024;
-        let users_kind = Operation::Users(crate::state::UserChange::TurnOff).kind();
+        let users_kind = Operation::Users(UserChange::TurnOff).kind();
         let body = self.0.strip_prefix(&[BATCH_OF_KINDS]).unwrap_or_default();
         let mut rest = binary::decode_prefix::<usize>(body).map_or(&[][..], |(_count, rest)| rest);
         let commands = std::iter::from_fn(move || {
@@ -210,11 +177,7 @@ impl Batch {
         });
         candidates.filter_map(|(_, bytes)| {
             let Operation::Users(change) = binary::decode::<Command>(bytes).ok()?.operation else { return None };
-            if matches!(change, crate::state::UserChange::TurnOff) {
-                Some(false)
-            } else {
-                change.enables_auth().then_some(true)
-            }
+            if matches!(change, UserChange::TurnOff) { Some(false) } else { change.enables_auth().then_some(true) }
         })
     }
 
@@ -291,8 +254,8 @@ impl From<Bytes> for Batch {
 mod tests {
     use super::*;
     use crate::state::{
-        Compare, CompareOperator, CompareTarget, OpReply, Outcome, Principal, Query, QuotaChange, Record, RecordMeta,
-        Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
+        Compare, CompareOperator, CompareTarget, Expiry, OpReply, Outcome, Principal, Query, QuotaChange, Record,
+        RecordMeta, Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
     };
     use crate::test_support::golden;
     use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision, Selector, Term};
@@ -502,7 +465,7 @@ mod tests {
 
     fn expiry() -> Command {
         let leases = vec![LeaseId::new(1), LeaseId::new(300)];
-        let operation = Operation::Expire { leases, term: Term::new(2), turn: InternalRevision::new(3) };
+        let operation = Operation::Expire(Expiry { leases, term: Term::new(2), turn: InternalRevision::new(3) });
         Command { principal: Principal::System, operation, ..extended_commands().remove(0) }
     }
 

@@ -25,16 +25,9 @@ pub(crate) struct CopyEstimate {
 
 impl Txn {
     /// The keys whose current values the transaction writes again, in any branch.
-    fn kept_keys(&self) -> Vec<&Key> {
-        let mut keys = Vec::new();
-        for operation in self.success.iter().chain(&self.failure) {
-            if let TxnOp::Update { key, value: None, .. } = operation {
-                keys.push(key);
-            } else if let TxnOp::Txn(inner) = operation {
-                keys.extend(inner.kept_keys());
-            }
-        }
-        keys
+    fn kept_keys(&self) -> impl Iterator<Item = &Key> {
+        self.operations()
+            .filter_map(|op| if let TxnOp::Update { key, value: None, .. } = op { Some(key) } else { None })
     }
 }
 
@@ -45,7 +38,7 @@ impl Command {
 
     /// Whether [`StateReader::bytes_to_copy`] has to look up keys.
     pub(crate) fn keeps_values(&self) -> bool {
-        self.operation.txn().is_some_and(|txn| !txn.kept_keys().is_empty())
+        self.operation.txn().is_some_and(|txn| txn.kept_keys().next().is_some())
     }
 }
 

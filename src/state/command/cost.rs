@@ -3,36 +3,23 @@
 //! The estimate decides on which thread an entry is applied, never what the outcome is. The unit is about one look-up
 //! of a key.
 
-use super::{Command, CompareTarget, Operation, Txn, TxnOp};
+use super::{CompareTarget, Txn, TxnOp};
 use crate::types::Selector;
 
 /// The work that the serving thread may do without a break: a few milliseconds, and tens with the largest values.
 pub(crate) const INLINE_COST_MAX: usize = 1_024;
 
 /// The cost of a command whose work depends on the number of keys.
-const UNBOUNDED: usize = INLINE_COST_MAX + 1;
+pub(in crate::state) const UNBOUNDED: usize = INLINE_COST_MAX + 1;
 
 /// The cost of reading a value, which may have several megabytes.
 const VALUE_READ: usize = 128;
 
 /// The cost of changing a cluster setting, such as a quota. There are at most about a thousand settings.
-const SETTING: usize = 128;
+pub(in crate::state) const SETTING: usize = 128;
 
 /// Hashing and copying this many bytes of a command costs as much as one key lookup.
-const BYTES_PER_UNIT: usize = 4_096;
-
-impl Command {
-    /// An upper estimate of the work to apply this command, in key lookups.
-    pub(crate) fn cost(&self) -> usize {
-        match &self.operation {
-            Operation::Txn(txn) | Operation::OrderedTxn(txn) => txn.cost(),
-            // Leases, mirrors and users can touch many records. All of these are rare or batched.
-            Operation::Expire { .. } | Operation::Mirror(_) | Operation::Users(_) => UNBOUNDED,
-            Operation::Target(_) | Operation::Raise(_) | Operation::Compact(_) | Operation::Quota(_) => SETTING,
-            Operation::BackupDirectory { url, .. } => SETTING + url.len() / BYTES_PER_UNIT,
-        }
-    }
-}
+pub(in crate::state) const BYTES_PER_UNIT: usize = 4_096;
 
 impl Txn {
     /// An upper estimate of the work to run this transaction, in key lookups.

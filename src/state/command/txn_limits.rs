@@ -5,75 +5,16 @@
 
 use bytes::Bytes;
 
-use super::rejection::Rejection;
-use super::{Compare, CompareTarget, Operation, Txn, TxnOp};
-use crate::state::internal::mirrors::{MirrorChange, MirrorStep};
+use super::{Compare, CompareTarget, Txn, TxnOp};
 use crate::state::level::Level;
 use crate::state::snapshot::SHARED_BLOCK_BYTES_MAX;
 use crate::types::limits::{
-    KEY_BYTES_MAX, PAGE_RECORDS_MAX, REQUEST_BYTES_CEILING, TXN_DEPTH_MAX, TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
+    KEY_BYTES_MAX, PAGE_RECORDS_MAX, TXN_DEPTH_MAX, TXN_OPERATIONS_CEILING, TXN_OPERATIONS_MAX,
 };
-use crate::types::{KeyRange, Selector};
+use crate::types::{Key, KeyRange, Selector};
 
 /// The longest value below [`Level::LARGE_TXNS`]: its record fits into a snapshot block of 0.2.0 with any key.
 pub(in crate::state) const STORABLE_BYTES_MAX: usize = SHARED_BLOCK_BYTES_MAX - KEY_BYTES_MAX - 128;
-
-/// The most bytes of keys and values that are proposed below [`Level::LARGE_TXNS`]. With the other entries of an append,
-/// they fit into a peer message of 0.2.0.
-const PROPOSED_BYTES_MAX: usize = 24 * 1024 * 1024;
-
-impl Operation {
-    /// Whether the operation must not be proposed below [`Level::LARGE_TXNS`].
-    pub(crate) fn is_large(&self) -> bool {
-        self.check_storable(Level::FIRST).is_err()
-            || self.txn().is_some_and(|txn| txn.size().bytes > PROPOSED_BYTES_MAX || txn.has_many_operations())
-    }
-
-    /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every
-    /// replica.
-    pub(in crate::state) fn check_storable(&self, level: Level) -> Result<(), Rejection> {
-        let bytes_max = if level >= Level::LARGE_TXNS { REQUEST_BYTES_CEILING } else { STORABLE_BYTES_MAX };
-        let is_too_long = |value: &Bytes| value.len() > bytes_max;
-        let is_too_large = |step: &MirrorStep| {
-            // The cursor of a full comparison is stored in the mirror's record, so it must leave space for the
-            // settings.
-            let position = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
-            position.is_some_and(|key| key.len() > STORABLE_BYTES_MAX / 2)
-                || step.writes.iter().any(|(_, value)| value.as_ref().is_some_and(is_too_long))
-        };
-        let is_unstorable = match self {
-            Self::Txn(txn) | Self::OrderedTxn(txn) => txn.has(&|op| match op {
-                TxnOp::Put { value, .. } | TxnOp::PutFor { value, .. } | TxnOp::Update { value: Some(value), .. } => {
-                    is_too_long(value)
-                }
-                TxnOp::Update { value: None, .. }
-                | TxnOp::Get { .. }
-                | TxnOp::Query(_)
-                | TxnOp::Delete { .. }
-                | TxnOp::Take { .. }
-                | TxnOp::Txn(_)
-                | TxnOp::Grant { .. }
-                | TxnOp::Revoke { .. } => false,
-            }),
-            Self::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().any(is_too_large),
-            Self::Mirror(MirrorChange::TakeLeased { steps, .. }) => {
-                steps.iter().any(|leased| is_too_large(&leased.step))
-            }
-            Self::Mirror(_)
-            | Self::Target(_)
-            | Self::Raise(_)
-            | Self::Compact(_)
-            | Self::Quota(_)
-            | Self::Expire { .. }
-            | Self::BackupDirectory { .. }
-            | Self::Users(_) => false,
-        };
-        if is_unstorable {
-            return Err(Rejection::Malformed(format!("a value is longer than {bytes_max} bytes")));
-        }
-        Ok(())
-    }
-}
 
 /// The size of a transaction, including nested ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -148,6 +89,31 @@ impl Txn {
         self.check_at(Level::CHECKED_APPLY).is_err() && self.check_at(Level::LARGE_TXNS).is_ok()
     }
 
+    /// The operations of both branches. Those of a nested transaction come directly after it.
+    pub(crate) fn operations(&self) -> impl Iterator<Item = &TxnOp> {
+        let mut current = self.success.iter().chain(&self.failure);
+        let mut outer = Vec::new();
+        std::iter::from_fn(move || {
+            loop {
+                let Some(operation) = current.next() else {
+                    current = outer.pop()?;
+                    continue;
+                };
+                if let TxnOp::Txn(inner) = operation {
+                    outer.push(std::mem::replace(&mut current, inner.success.iter().chain(&inner.failure)));
+                }
+                return Some(operation);
+            }
+        })
+    }
+
+    /// The comparisons, including those of nested transactions.
+    pub(crate) fn all_compares(&self) -> impl Iterator<Item = &Compare> {
+        let nested =
+            self.operations().filter_map(|op| if let TxnOp::Txn(txn) = op { Some(&txn.compares) } else { None });
+        self.compares.iter().chain(nested.flatten())
+    }
+
     /// Whether any operation in either branch, or in a nested transaction, matches `predicate`.
     pub fn has(&self, predicate: &dyn Fn(&TxnOp) -> bool) -> bool {
         let has = |op: &TxnOp| if let TxnOp::Txn(txn) = op { txn.has(predicate) } else { predicate(op) };
@@ -179,6 +145,23 @@ impl Txn {
                     0
                 }
             };
+        }
+    }
+}
+
+impl TxnOp {
+    /// The key and the value that the operation puts, if it has a value of its own.
+    pub(crate) fn written_value(&self) -> Option<(&Key, &Bytes)> {
+        match self {
+            Self::Put { key, value, .. } | Self::PutFor { key, value, .. } => Some((key, value)),
+            Self::Update { key, value, .. } => Some((key, value.as_ref()?)),
+            Self::Get { .. }
+            | Self::Query(_)
+            | Self::Delete { .. }
+            | Self::Take { .. }
+            | Self::Txn(_)
+            | Self::Grant { .. }
+            | Self::Revoke { .. } => None,
         }
     }
 }

@@ -5,10 +5,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use crate::state::command::{Command, Compare, CompareOperator, CompareTarget, Operation, SortBy, Txn, TxnOp};
-use crate::state::internal::mirrors::{self, MirrorChange};
+use crate::state::command::{Command, Compare, CompareOperator, CompareTarget, SortBy, Txn, TxnOp};
 use crate::state::mvcc::interval::Interval;
-use crate::state::mvcc::schema::{decode_owner, owner};
+use crate::state::mvcc::schema::{Applied, decode_owner, owner};
+use crate::state::mvcc::store::Store;
 use crate::state::mvcc::version_chain::RecordId;
 use crate::state::read::reader::StateReader;
 use crate::storage::{Error, ValueOwner};
@@ -76,38 +76,44 @@ impl LostValues {
     fn are_read_by(&self, command: &Command, reader: &StateReader, counts_equality: bool) -> bool {
         let _read_epoch = reader.store.read_epoch();
         let applied = reader.applied();
-        let is_read = |key: &Key, revision, at| {
-            let at = if at == Revision::ZERO { applied.revision } else { applied.revision.min(at) };
-            let found = || reader.store.users.find(key.as_ref(), at);
-            at >= applied.compacted
-                && found().map_or(true, |live| live.is_some_and(|live| live.meta.mod_revision == revision))
-        };
-        match &command.operation {
-            Operation::Txn(txn) | Operation::OrderedTxn(txn) => {
-                value_reads(txn, counts_equality).into_iter().any(|(keys, at)| {
-                    let from = self.0.range((keys.start.clone(), RecordId::default())..);
-                    from.take_while(|((key, _), _)| keys.contains(key))
-                        .any(|((_, id), key)| is_read(key, id.revision, at))
-                })
-            }
-            // A promotion writes the leased keys again.
-            Operation::Mirror(
-                MirrorChange::Remove { name }
-                | MirrorChange::RemovePaused { name }
-                | MirrorChange::CompleteSwitch { name },
-            ) => self.versions().any(|(key, revision)| {
-                mirrors::has_source_lease(&reader.store, &applied, name, key.as_ref()).unwrap_or(true)
-                    && is_read(key, revision, Revision::ZERO)
-            }),
-            Operation::Mirror(_)
-            | Operation::Target(_)
-            | Operation::BackupDirectory { .. }
-            | Operation::Raise(_)
-            | Operation::Compact(_)
-            | Operation::Quota(_)
-            | Operation::Expire { .. }
-            | Operation::Users(_) => false,
-        }
+        command.operation.needs_lost_value(&LostValueCheck {
+            lost: self,
+            store: &reader.store,
+            applied: &applied,
+            counts_equality,
+        })
+    }
+}
+
+/// Finds out whether reads of the published state meet a lost value. A read that fails counts as meeting one.
+pub(in crate::state) struct LostValueCheck<'a> {
+    lost: &'a LostValues,
+    pub(in crate::state) store: &'a Store,
+    pub(in crate::state) applied: &'a Applied,
+    /// Whether a comparison for equality counts as a read.
+    counts_equality: bool,
+}
+
+impl LostValueCheck<'_> {
+    /// Whether either branch of a transaction may read a lost value.
+    pub(in crate::state) fn is_any_read_by(&self, txn: &Txn) -> bool {
+        value_reads(txn, self.counts_equality).into_iter().any(|(keys, at)| {
+            let from = self.lost.0.range((keys.start.clone(), RecordId::default())..);
+            from.take_while(|((key, _), _)| keys.contains(key)).any(|((_, id), key)| self.is_read(key, id.revision, at))
+        })
+    }
+
+    /// Whether the current value of any selected key is lost.
+    pub(in crate::state) fn is_any_current(&self, is_selected: impl Fn(&Key) -> bool) -> bool {
+        self.lost.versions().any(|(key, revision)| is_selected(key) && self.is_read(key, revision, Revision::ZERO))
+    }
+
+    /// Whether a read at `at` finds the version of a key that has this revision. Zero reads the current state.
+    fn is_read(&self, key: &Key, revision: Revision, at: Revision) -> bool {
+        let at = if at == Revision::ZERO { self.applied.revision } else { self.applied.revision.min(at) };
+        let found = || self.store.users.find(key.as_ref(), at);
+        at >= self.applied.compacted
+            && found().map_or(true, |live| live.is_some_and(|live| live.meta.mod_revision == revision))
     }
 }
 
@@ -122,7 +128,7 @@ impl fmt::Display for LostValues {
 /// The command without the branch that it does not take in the published state; `None` if that is unknown.
 fn with_taken_branch(command: &Command, reader: &StateReader) -> Option<Command> {
     let mut command = command.clone();
-    let (Operation::Txn(txn) | Operation::OrderedTxn(txn)) = &mut command.operation else { return None };
+    let txn = command.operation.txn_mut()?;
     // A view may evaluate these differently from the log.
     if txn.compares.iter().any(|one| matches!(one.target, CompareTarget::Lease(_) | CompareTarget::Every { .. })) {
         return None;

@@ -4,13 +4,16 @@
 //! or recovered cluster has the records of the point that it starts from. They are never removed.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::internal_keys::{BACKUP_DIRECTORY, InternalChanges, RecordKey};
-use crate::state::command::rejection::Rejection;
+use crate::state::command::Reply;
+use crate::state::command::cost::{BYTES_PER_UNIT, SETTING};
+use crate::state::command::rejection::TxnAbort;
+use crate::state::command::replicated::{ApplyContext, Replicated};
 use crate::state::internal;
 use crate::state::level::Level;
-use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::space::RecordSpace;
 use crate::state::read::view::StateView;
 use crate::storage::Error;
@@ -39,26 +42,41 @@ fn was_replaced(space: &RecordSpace, url: &str, id: u64, at: InternalRevision) -
 }
 
 /// Records the first id of a URL, or a new one that `replaces` it. Any other id changes nothing.
-pub(in crate::state) fn record(
-    space: &RecordSpace,
-    applied: &mut Applied,
-    url: &str,
-    id: u64,
-    replaces: bool,
-) -> Result<Result<(), Rejection>, Error> {
-    if applied.level < Level::BACKUP_DIRECTORIES {
-        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed: Level::BACKUP_DIRECTORIES }));
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupDirectory {
+    /// The normalized URL.
+    pub url: String,
+    /// The id that a member has found there.
+    pub id: u64,
+    /// Whether it replaces a recorded id.
+    pub replaces: bool,
+}
+
+impl Replicated for BackupDirectory {
+    const KIND: u32 = 11;
+
+    fn needed_level(&self) -> Level {
+        Level::BACKUP_DIRECTORIES
     }
-    let at = applied.internal.turn;
-    let mut changes = InternalChanges::default();
-    if let Some(current) = internal::get_as::<u64>(space, DirectoryKey::Current(url), at)? {
-        if current == id || !replaces || was_replaced(space, url, id, at)? {
-            return Ok(Ok(()));
+
+    fn apply(&self, ApplyContext { store, applied, .. }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        let space = &store.internal;
+        let at = applied.internal.turn;
+        let mut changes = InternalChanges::default();
+        if let Some(current) = internal::get_as::<u64>(space, DirectoryKey::Current(&self.url), at)? {
+            if current == self.id || !self.replaces || was_replaced(space, &self.url, self.id, at)? {
+                return Ok(Reply::Done);
+            }
+            changes.put(DirectoryKey::Replaced(&self.url, current), &true);
         }
-        changes.put(DirectoryKey::Replaced(url, current), &true);
+        changes.put(DirectoryKey::Current(&self.url), &self.id);
+        internal::change(space, applied, changes)?;
+        Ok(Reply::Done)
     }
-    changes.put(DirectoryKey::Current(url), &id);
-    internal::change(space, applied, changes).map(Ok)
+
+    fn cost(&self) -> usize {
+        SETTING + self.url.len() / BYTES_PER_UNIT
+    }
 }
 
 impl StateView {
@@ -80,7 +98,7 @@ mod tests {
     use super::*;
     use crate::state::command::{Command, Operation};
     use crate::state::load;
-    use crate::state::{Batch, Outcome, StateConfig, StateMachine};
+    use crate::state::{Batch, Outcome, Rejection, StateConfig, StateMachine};
     use crate::storage::MemoryEngine;
     use crate::test_support::golden;
     use crate::types::{LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
@@ -88,7 +106,7 @@ mod tests {
     const URL: &str = "file:///srv/backup";
 
     fn found(id: u64, replaces: bool) -> Operation {
-        Operation::BackupDirectory { url: URL.to_owned(), id, replaces }
+        Operation::BackupDirectory(BackupDirectory { url: URL.to_owned(), id, replaces })
     }
 
     fn apply(machine: &mut StateMachine, operation: Operation) -> Outcome {

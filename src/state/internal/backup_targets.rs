@@ -63,16 +63,6 @@ impl TargetChange {
             Self::Add { name, .. } | Self::Replace { name, .. } | Self::Remove { name } => name,
         }
     }
-
-    /// Bytes of names and declarations.
-    #[must_use]
-    pub fn payload_len(&self) -> usize {
-        match self {
-            Self::Add { name, declaration } => name.len() + declaration.len(),
-            Self::Replace { name, was, declaration } => name.len() + was.len() + declaration.len(),
-            Self::Remove { name } => name.len(),
-        }
-    }
 }
 
 /// The declared backup targets, by name. Cheap to clone.

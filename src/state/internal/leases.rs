@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-pub(in crate::state) use self::revoke::expire;
+pub use self::revoke::Expiry;
 use super::internal_keys::{self, InternalChanges, InternalKey};
 use crate::codec::binary;
 use crate::state::access::caller::Principal;

@@ -16,8 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(in crate::state) use self::apply::{apply, load, pause_all, record_fault, set_revision_floor};
-pub(in crate::state) use self::leases::has_source_lease;
+pub(in crate::state) use self::apply::{load, pause_all, record_fault, set_revision_floor};
 use crate::state::command::rejection::{MirrorRejection, Rejection};
 use crate::state::level::Level;
 use crate::state::mvcc::record::Change;
@@ -230,46 +229,14 @@ impl MirrorChange {
     /// # Errors
     /// [`Rejection::Malformed`].
     pub fn check_keys(&self) -> Result<(), Rejection> {
-        let check = |step: &MirrorStep| step.writes.iter().try_for_each(|(key, _)| written_key(key).map(drop));
-        match self {
-            Self::Take { steps, .. } => steps.iter().try_for_each(check),
-            Self::TakeLeased { steps, .. } => steps.iter().try_for_each(|leased| check(&leased.step)),
-            _ => Ok(()),
-        }
+        self.steps().flat_map(|step| &step.writes).try_for_each(|(key, _)| written_key(key).map(drop))
     }
 
-    /// Bytes of names, keys and values.
-    #[must_use]
-    pub fn payload_len(&self) -> usize {
-        let of_progress = |progress: &MirrorProgress| {
-            let last_key = progress.comparing.as_ref().and_then(|at| at.behind.as_ref());
-            last_key.map_or(0, Bytes::len)
-        };
-        let of_step = |step: &MirrorStep| of_progress(&step.now) + step.payload_len();
-        let of_leased =
-            |leased: &LeasedStep| of_step(&leased.step) + leased.leases.iter().map(|(key, _)| key.len()).sum::<usize>();
-        let rest = match self {
-            Self::Add { declaration, prefixes, .. } | Self::Declare { declaration, prefixes, .. } => {
-                declaration.len() + prefixes.iter().map(Bytes::len).sum::<usize>()
-            }
-            Self::Take { was, steps, .. } => of_progress(was) + steps.iter().map(of_step).sum::<usize>(),
-            Self::TakeLeased { was, steps, .. } => of_progress(was) + steps.iter().map(of_leased).sum::<usize>(),
-            _ => 0,
-        };
-        self.name().len() + rest
-    }
-
-    /// The number of variable-length parts.
-    #[must_use]
-    pub fn parts(&self) -> usize {
-        match self {
-            Self::Add { prefixes, .. } | Self::Declare { prefixes, .. } => prefixes.len(),
-            Self::Take { steps, .. } => steps.iter().map(|step| 1 + step.writes.len()).sum(),
-            Self::TakeLeased { steps, .. } => {
-                steps.iter().map(|leased| 1 + leased.step.writes.len() + leased.leases.len()).sum()
-            }
-            _ => 0,
-        }
+    /// The revisions of the source that the change carries.
+    fn steps(&self) -> impl Iterator<Item = &MirrorStep> {
+        let plain = if let Self::Take { steps, .. } = self { &steps[..] } else { &[] };
+        let leased = if let Self::TakeLeased { steps, .. } = self { &steps[..] } else { &[] };
+        plain.iter().chain(leased.iter().map(|leased| &leased.step))
     }
 }
 

@@ -83,16 +83,6 @@ pub enum QuotaChange {
     },
 }
 
-impl QuotaChange {
-    /// Bytes of the prefix.
-    #[must_use]
-    pub fn payload_len(&self) -> usize {
-        match self {
-            Self::Set { prefix, .. } | Self::Remove { prefix } | Self::Count { prefix, .. } => prefix.len(),
-        }
-    }
-}
-
 /// All quotas, sorted by prefix. Cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<(QuotaRule, i64)>", into = "Vec<(QuotaRule, i64)>")]
@@ -201,7 +191,7 @@ impl Quotas {
     }
 
     /// Applies or rejects a change at the current `revision`.
-    fn apply(&mut self, change: &QuotaChange, revision: Revision) -> Result<(), Rejection> {
+    pub(in crate::state) fn apply(&mut self, change: &QuotaChange, revision: Revision) -> Result<(), Rejection> {
         match change {
             QuotaChange::Set { prefix, limit_bytes, force } => match self.find(prefix) {
                 Ok(at) => self.change(at, *limit_bytes, *force),

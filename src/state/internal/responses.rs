@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-pub(in crate::state) use self::lookup::find_outcome;
+pub(in crate::state) use self::lookup::find_reply;
 pub(crate) use self::usage::ResponseUsage;
 use super::internal_keys::{InternalChanges, InternalKey, ResponseShareKey};
 use crate::codec::binary;
-use crate::state::command::rejection::Rejection;
+use crate::state::command::rejection::{Rejection, TxnAbort};
 use crate::state::command::{Command, RequestId, TxnReply};
 use crate::state::internal;
 use crate::state::level::Level;
@@ -214,16 +214,16 @@ pub(in crate::state) fn store(
     request: &RequestId,
     reply: &TxnReply,
     changes: &mut InternalChanges,
-) -> Result<Result<(), Rejection>, Error> {
+) -> Result<(), TxnAbort> {
     if applied.level < Level::STORED_RESPONSES {
-        return Ok(Ok(()));
+        return Ok(());
     }
     let at = command.proposed_at;
     let internal_revision = applied.internal.turn;
     let response = StoredResponse { fingerprint: request.fingerprint, at, reply: reply.clone() };
     let response = postcard::to_vec(&response).expect("plain data is always serialized");
     if response.len() > RESPONSE_BYTES_MAX {
-        return Ok(Err(Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 }));
+        return Err(Rejection::AnswerTooLarge { limit_bytes: RESPONSE_BYTES_MAX as u64 }.into());
     }
     let mut index: ResponseIndex =
         internal::get_as(space, InternalKey::Answers, internal_revision)?.unwrap_or_default();
@@ -241,13 +241,13 @@ pub(in crate::state) fn store(
             update.finish(&mut removal);
             internal::change(space, applied, removal)?;
         }
-        return Ok(Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX }));
+        return Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX }.into());
     }
     if request.key.len() > NAME_BYTES_MAX {
         let why = format!("an idempotency key of {} bytes; at most {NAME_BYTES_MAX} are stored", request.key.len());
-        return Ok(Err(Rejection::Malformed(why)));
+        return Err(Rejection::Malformed(why).into());
     }
     update.add(&request.key, at, response.into(), changes)?;
     update.finish(changes);
-    Ok(Ok(()))
+    Ok(())
 }

@@ -342,7 +342,7 @@ mod tests {
         raised.level = Level::QUOTAS;
         raised.internal.turn = InternalRevision::new(300);
         let prefix = Bytes::from_static(b"p");
-        raised.change_quotas(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }).unwrap();
+        raised.quotas.apply(&QuotaChange::Set { prefix, limit_bytes: 300, force: true }, raised.revision).unwrap();
         let plain = postcard::to_vec(&marker()).unwrap();
         let bytes = raised.encode();
         // No targets, the level, an empty timeline and the internal revision. Then one quota: prefix, limit, counting

@@ -9,7 +9,7 @@ use super::reader::StateReader;
 use super::view::StateView;
 use crate::state::access::caller::Principal;
 use crate::state::apply::txn::{self, KEYS_MAX};
-use crate::state::command::rejection::Rejection;
+use crate::state::command::rejection::{Rejection, TxnAbort};
 use crate::state::command::{ChangeOrder, Command, Operation, Txn, TxnOp, TxnReply};
 use crate::state::mvcc::scan::LiveScan;
 use crate::state::mvcc::schema::Applied;
@@ -44,10 +44,8 @@ impl Txn {
     /// The ranges that the transaction reads at an explicit revision, in all branches.
     fn history_reads(&self) -> Vec<(&KeyRange, Revision)> {
         let mut reads = Vec::new();
-        for operation in self.success.iter().chain(&self.failure) {
-            if let TxnOp::Txn(inner) = operation {
-                reads.extend(inner.history_reads());
-            } else if let TxnOp::Query(query) = operation
+        for operation in self.operations() {
+            if let TxnOp::Query(query) = operation
                 && let Selector::Range(range) = &query.selector
                 && query.revision != Revision::ZERO
             {
@@ -77,7 +75,9 @@ impl StateReader {
             Ok(applied) => applied,
             Err(rejection) => return Ok(Err(rejection)),
         };
-        Ok(txn::execute(&self.store, txn, &applied, principal, ChangeOrder::ByKey)?.map(|executed| executed.reply))
+        TxnAbort::split(
+            txn::execute(&self.store, txn, &applied, principal, ChangeOrder::ByKey).map(|effects| effects.reply),
+        )
     }
 
     /// The newest published state, if the caller is authorized to run the transaction on it.

@@ -390,7 +390,7 @@ fn after_the_raise_to_format_level_9_only_the_clusters_own_commands_need_no_cred
     for (principal, lease) in [(Principal::System, 1), (Principal::Anonymous, 2)] {
         let leases = vec![LeaseId::new(lease)];
         let turn = cluster.applied().internal.turn;
-        cluster.apply(principal, Operation::Expire { leases, term: Term::new(1), turn }).unwrap();
+        cluster.apply(principal, Operation::Expire(Expiry { leases, term: Term::new(1), turn })).unwrap();
     }
     assert_eq!((cluster.record("a"), cluster.record("b")), (None, None));
 }
@@ -615,7 +615,7 @@ fn the_bytes_of_commands_with_callers_stay_readable() {
     ];
     let callers = credentials.map(|credential| Principal::authenticated("ada", credential));
     let expire =
-        Operation::Expire { leases: vec![LeaseId::new(1)], term: Term::new(2), turn: InternalRevision::new(3) };
+        Operation::Expire(Expiry { leases: vec![LeaseId::new(1)], term: Term::new(2), turn: InternalRevision::new(3) });
     let operations = [txn(put_op("k", "v")), Operation::Compact(Revision::new(300)), expire].into_iter().cycle();
     let proposed_at = WallTime::new(1_700_000_000_000);
     let command = |(principal, operation)| Command { proposed_at, principal, request: None, operation };

@@ -178,11 +178,11 @@ impl Script {
             }
             ("expire", words) => {
                 let leases = words.iter().map(|word| id(word)).collect::<Result<_, _>>()?;
-                let command = admin_command(Operation::Expire {
+                let command = admin_command(Operation::Expire(Expiry {
                     leases,
                     term: Term::new(term),
                     turn: InternalRevision::new(turn),
-                });
+                }));
                 return Ok(outcome_text(&self.harness.run(command)));
             }
             ("leases", []) => return self.leases(),

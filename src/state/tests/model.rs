@@ -482,7 +482,7 @@ fn run(harness: &mut Harness, model: &mut Model, step: Step) -> Result<(), TestC
             model.expire(&leases);
             let term = super::harness::position(0).term;
             let turn = harness.machine.applied().internal.turn;
-            prop_assert_eq!(harness.run(operation(Operation::Expire { leases, term, turn })), Ok(Reply::Done));
+            prop_assert_eq!(harness.run(operation(Operation::Expire(Expiry { leases, term, turn }))), Ok(Reply::Done));
         }
         Step::Checkpoint => {
             let report = harness.checkpoint().unwrap();

@@ -8,41 +8,48 @@ use bytes::Bytes;
 use super::copy_state::{COPY_MARK, COPY_STATUS, Copies, CopyStatus, CopyStep, UserCopy};
 use super::edits::{RoleRangesKey, UserEdit};
 use super::{Role, UserChange, UserTables, Users};
-use crate::state::access::caller::Principal;
+use crate::state::access::authorize::Authorizer;
 use crate::state::access::permissions::{Grant, ScopedGrant};
-use crate::state::command::rejection::{MirrorRejection, Rejection};
+use crate::state::command::Reply;
+use crate::state::command::cost::UNBOUNDED;
+use crate::state::command::rejection::{MirrorRejection, Rejection, TxnAbort};
+use crate::state::command::replicated::{ApplyContext, KIND_OF_LEVEL_NINE, Replicated};
 use crate::state::internal;
 use crate::state::internal::internal_keys::{AUTH_ENABLED, InternalChanges, ROLE, TOKEN, USER};
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::space::RecordSpace;
 use crate::storage::Error;
-use crate::types::{InternalRevision, WallTime};
+use crate::types::InternalRevision;
 
-/// Applies a change, or rejects it and changes nothing.
-pub(in crate::state) fn apply(
-    internal: &RecordSpace,
-    applied: &mut Applied,
-    change: &UserChange,
-    caller: &Principal,
-    at: WallTime,
-) -> Result<Result<(), Rejection>, Error> {
-    let needed = if matches!(change, UserChange::Edit(_)) { change.required_level() } else { Level::USERS };
-    if applied.level < needed {
-        return Ok(Err(Rejection::LevelTooLow { level: applied.level, needed }));
+impl Replicated for UserChange {
+    const KIND: u32 = KIND_OF_LEVEL_NINE;
+
+    fn kind(&self) -> u32 {
+        if let Self::Edit(_) = self { Self::KIND } else { 7 }
     }
-    if let UserChange::Edit(UserEdit::Copy(copy)) = change
-        && let Err(rejection) = check_mirror(applied, copy)
-    {
-        return Ok(Err(rejection.into()));
+
+    fn needed_level(&self) -> Level {
+        if let Self::Edit(_) = self { self.required_level() } else { Level::USERS }
     }
-    let mut changes = InternalChanges::default();
-    let level = applied.level;
-    if let Err(denial) = applied.users.apply(change, caller, level, at, &mut changes) {
-        return Ok(Err(denial.into()));
+
+    fn apply(&self, ApplyContext { store, applied, command, .. }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        if let Self::Edit(UserEdit::Copy(copy)) = self {
+            check_mirror(applied, copy).map_err(Rejection::from)?;
+        }
+        let mut changes = InternalChanges::default();
+        applied.users.apply(self, &command.principal, applied.level, command.proposed_at, &mut changes)?;
+        internal::change(&store.internal, applied, changes)?;
+        Ok(Reply::Done)
     }
-    internal::change(internal, applied, changes)?;
-    Ok(Ok(()))
+
+    fn authorize(&self, authorizer: &Authorizer<'_>) -> Result<(), TxnAbort> {
+        authorizer.user_change(self)
+    }
+
+    fn cost(&self) -> usize {
+        UNBOUNDED
+    }
 }
 
 /// Checks that the command's mirror exists, and that a batch was planned for the current state.

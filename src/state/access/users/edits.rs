@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::copy_state::{UserCopy, encoded_len};
+use super::copy_state::UserCopy;
 use super::{ADMIN_ROLE, Token, User, UserTables, Users, unknown, valid_user_name};
 use crate::state::access::permissions::{KeySpan, Permission, ScopedGrant};
 use crate::state::access::scopes::KeyScope;
@@ -22,9 +22,6 @@ pub(crate) const SESSION_PREFIX: &str = "session-";
 
 /// The most session tokens of one user. A user normally has at most two that are valid.
 pub(super) const SESSIONS_MAX: usize = 4;
-
-/// An upper bound for an encoded expiry and the length of its token's id.
-const EXPIRY_BYTES: usize = 16;
 
 /// etcd's name for [`ADMIN_ROLE`].
 const ROOT_ROLE: &str = "root";
@@ -148,36 +145,6 @@ pub enum UserEdit {
     },
     /// Starts, stops or advances the copying of users by a mirror. From format level 12 on.
     Copy(UserCopy),
-}
-
-impl UserEdit {
-    /// Bytes of names, keys and hashes.
-    pub(super) fn payload_len(&self) -> usize {
-        let optional = |text: &Option<String>| text.as_ref().map_or(0, String::len);
-        match self {
-            Self::Enable { user: name } | Self::AddRole { name } => name.len(),
-            Self::AddUser { name, password } => name.len() + optional(password),
-            Self::SetPassword { user, password: other }
-            | Self::GrantRole { user, role: other }
-            | Self::RevokeRole { user, role: other } => user.len() + other.len(),
-            Self::SetRole { name, grants } => {
-                name.len() + grants.iter().map(|grant| grant.scope.payload_len()).sum::<usize>()
-            }
-            Self::Grant { role, scope, rights } => role.len() + scope.payload_len() + rights.len(),
-            Self::Revoke { role, scope } => role.len() + scope.payload_len(),
-            Self::AddSession { id, token, after } => {
-                id.len() + token.user.len() + token.note.len() + token.digest.len() + optional(after)
-            }
-            Self::ExtendSessions { expiries } => expiries.iter().map(|(id, _)| id.len() + EXPIRY_BYTES).sum(),
-            Self::PatchRole { name, grant, revoke, .. } => {
-                name.len() + grant.iter().chain(revoke).map(|grant| grant.scope.payload_len()).sum::<usize>()
-            }
-            Self::PatchUser { name, grant, revoke, password, .. } => {
-                name.len() + grant.iter().chain(revoke).map(String::len).sum::<usize>() + optional(password)
-            }
-            Self::Copy(copy) => encoded_len(copy),
-        }
-    }
 }
 
 impl Denial {

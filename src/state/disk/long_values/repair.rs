@@ -7,8 +7,6 @@ use std::io;
 
 use bytes::Bytes;
 
-use crate::state::command::{Command, CompareTarget, Operation, Txn, TxnOp};
-use crate::state::internal::mirrors::{MirrorChange, MirrorStep};
 use crate::state::mvcc::history;
 use crate::state::mvcc::record::Change;
 use crate::state::mvcc::rows::{FileRef, ShallowRecord, decode_file_ref, decode_record};
@@ -169,53 +167,4 @@ impl StateReader {
         };
         Ok(if let Change::Put { value, .. } = change { ValueCopy::Intact(value) } else { ValueCopy::Removed })
     }
-}
-
-impl Command {
-    /// The keys and values that this command may write or compare.
-    pub(crate) fn carried_values(&self) -> Vec<(&Bytes, &Bytes)> {
-        fn of_step(step: &MirrorStep) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-            step.writes.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)))
-        }
-        match &self.operation {
-            Operation::Txn(txn) | Operation::OrderedTxn(txn) => carried_by(txn),
-            Operation::Mirror(MirrorChange::Take { steps, .. }) => steps.iter().flat_map(of_step).collect(),
-            Operation::Mirror(MirrorChange::TakeLeased { steps, .. }) => {
-                steps.iter().flat_map(|leased| of_step(&leased.step)).collect()
-            }
-            Operation::Mirror(_)
-            | Operation::Target(_)
-            | Operation::BackupDirectory { .. }
-            | Operation::Raise(_)
-            | Operation::Compact(_)
-            | Operation::Quota(_)
-            | Operation::Expire { .. }
-            | Operation::Users(_) => Vec::new(),
-        }
-    }
-}
-
-fn carried_by(txn: &Txn) -> Vec<(&Bytes, &Bytes)> {
-    let mut found = Vec::new();
-    for compare in &txn.compares {
-        if let CompareTarget::Value(operand) = &compare.target {
-            found.push((compare.key.as_bytes(), operand));
-        }
-    }
-    for operation in txn.success.iter().chain(&txn.failure) {
-        match operation {
-            TxnOp::Put { key, value, .. }
-            | TxnOp::PutFor { key, value, .. }
-            | TxnOp::Update { key, value: Some(value), .. } => found.push((key.as_bytes(), value)),
-            TxnOp::Txn(nested) => found.extend(carried_by(nested)),
-            TxnOp::Update { value: None, .. }
-            | TxnOp::Get { .. }
-            | TxnOp::Query(_)
-            | TxnOp::Delete { .. }
-            | TxnOp::Take { .. }
-            | TxnOp::Grant { .. }
-            | TxnOp::Revoke { .. } => {}
-        }
-    }
-    found
 }

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 use super::{KEYS_AT_ONCE, Lease, LeaseChanges, attached_prefix, keys_of};
-use crate::state::apply::txn::{TxnContext, TxnEffects};
-use crate::state::command::OpReply;
+use crate::state::access::authorize::Authorizer;
+use crate::state::apply::txn::{TxnContext, TxnEffects, commit_effects};
+use crate::state::command::cost::UNBOUNDED;
 use crate::state::command::rejection::{Rejection, TxnAbort};
+use crate::state::command::replicated::{ApplyContext, Replicated};
+use crate::state::command::{OpReply, Reply};
 use crate::state::internal;
 use crate::state::internal::internal_keys::InternalKey;
+use crate::state::level::Level;
 use crate::state::mvcc::record::Change;
-use crate::state::mvcc::schema::Applied;
-use crate::state::mvcc::store::Store;
-use crate::storage::Error;
-use crate::types::{InternalRevision, LeaseId};
+use crate::types::{InternalRevision, LeaseId, Term};
 
 /// An expiry command takes no further leases once it has deleted this many keys.
 const EXPIRED_KEYS: usize = if cfg!(test) { 3 } else { 1_000 };
@@ -76,13 +78,39 @@ impl TxnContext<'_> {
     }
 }
 
-/// Computes the removal of leases that had expired at `expired_at`. Leases that were renewed since, or that exceed the
-/// limit for one command, stay. Changes nothing.
-pub(in crate::state) fn expire(
-    store: &Store,
-    applied: &Applied,
-    leases: &[LeaseId],
-    expired_at: InternalRevision,
-) -> Result<Result<TxnEffects, Rejection>, Error> {
-    TxnAbort::split(TxnContext::new(store, applied).expire(leases, expired_at))
+/// Removes expired leases, up to the limit for one command. The others stay.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Expiry {
+    /// The expired leases.
+    pub leases: Vec<LeaseId>,
+    /// The term in which the leader saw them expire. A later leader has restarted their TTLs.
+    pub term: Term,
+    /// The internal revision at which the leader saw the leases expire. A lease renewed since then is kept.
+    pub turn: InternalRevision,
+}
+
+impl Replicated for Expiry {
+    const KIND: u32 = 6;
+
+    /// A state without leases has nothing to remove.
+    fn needed_level(&self) -> Level {
+        Level::FIRST
+    }
+
+    fn apply(&self, ApplyContext { store, applied, command, term }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        // Ignore an expiry that a deposed leader detected: it has not seen the keep-alives since its term ended.
+        if self.term == term {
+            let effects = TxnContext::new(store, applied).expire(&self.leases, self.turn)?;
+            commit_effects(store, applied, effects, command.proposed_at)?;
+        }
+        Ok(Reply::Done)
+    }
+
+    fn authorize(&self, authorizer: &Authorizer<'_>) -> Result<(), TxnAbort> {
+        authorizer.admin_or_anonymous()
+    }
+
+    fn cost(&self) -> usize {
+        UNBOUNDED
+    }
 }

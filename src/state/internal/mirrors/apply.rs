@@ -13,9 +13,15 @@ use super::{
     ComparisonProgress, MIRRORS_MAX, Mirror, MirrorChange, MirrorProgress, MirrorStep, Mirrors, Registry, SourceLease,
     written_key,
 };
+use crate::state::access::authorize::Authorizer;
 use crate::state::access::users;
 use crate::state::apply::txn::{TxnContext, TxnEffects, commit_effects};
+use crate::state::command::Reply;
+use crate::state::command::cost::UNBOUNDED;
 use crate::state::command::rejection::{MirrorRejection, Rejection, TxnAbort};
+use crate::state::command::replicated::{ApplyContext, KIND_OF_LEVEL_NINE, Replicated};
+use crate::state::command::txn_limits::STORABLE_BYTES_MAX;
+use crate::state::disk::lost_values::LostValueCheck;
 use crate::state::internal;
 use crate::state::internal::internal_keys::{self, InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
@@ -26,7 +32,7 @@ use crate::state::mvcc::space::RecordSpace;
 use crate::state::mvcc::store::Store;
 use crate::storage::{Error, Order};
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{ClusterId, InternalRevision, KeyRange, LeaseId, Revision, WallTime};
+use crate::types::{ClusterId, InternalRevision, Key, KeyRange, LeaseId, Revision, WallTime};
 
 /// The longest declaration, in bytes.
 const DECLARATION_BYTES_MAX: usize = 16 * 1024;
@@ -40,8 +46,53 @@ const NAME_BYTES_MAX: usize = 64;
 /// A step, and the leases that come with it.
 type Step<'a> = (&'a MirrorStep, &'a [(Bytes, Option<SourceLease>)]);
 
-/// Applies a change.
-pub(in crate::state) fn apply(
+impl Replicated for MirrorChange {
+    const KIND: u32 = KIND_OF_LEVEL_NINE;
+
+    fn kind(&self) -> u32 {
+        if self.level() >= Level::CHECKED_APPLY { Self::KIND } else { 8 }
+    }
+
+    fn needed_level(&self) -> Level {
+        self.level()
+    }
+
+    fn apply(&self, ApplyContext { store, applied, command, .. }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        apply(store, applied, self, command.proposed_at)??;
+        Ok(Reply::Done)
+    }
+
+    fn authorize(&self, authorizer: &Authorizer<'_>) -> Result<(), TxnAbort> {
+        if let Self::Take { .. } = self { authorizer.admin_or_anonymous() } else { authorizer.admin() }
+    }
+
+    fn cost(&self) -> usize {
+        UNBOUNDED
+    }
+
+    fn carried_values(&self) -> Vec<(&Bytes, &Bytes)> {
+        self.steps().flat_map(|step| &step.writes).filter_map(|(key, value)| Some((key, value.as_ref()?))).collect()
+    }
+
+    fn is_storable(&self, bytes_max: usize) -> bool {
+        self.steps().all(|step| {
+            // The cursor of a full comparison is stored in the mirror's record, so it must leave space for the
+            // settings.
+            let cursor = step.now.comparing.as_ref().and_then(|comparing| comparing.behind.as_ref());
+            cursor.is_none_or(|key| key.len() <= STORABLE_BYTES_MAX / 2)
+                && step.writes.iter().all(|(_, value)| value.as_ref().is_none_or(|value| value.len() <= bytes_max))
+        })
+    }
+
+    /// A promotion writes the leased keys again.
+    fn needs_lost_value(&self, lost: &LostValueCheck<'_>) -> bool {
+        let is_leased = |key: &Key| leases::has_source_lease(lost.store, lost.applied, self.name(), key.as_ref());
+        matches!(self, Self::Remove { .. } | Self::RemovePaused { .. } | Self::CompleteSwitch { .. })
+            && lost.is_any_current(|key| is_leased(key).unwrap_or(true))
+    }
+}
+
+fn apply(
     store: &Store,
     applied: &mut Applied,
     change: &MirrorChange,
@@ -53,11 +104,6 @@ pub(in crate::state) fn apply(
 }
 
 fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: WallTime) -> Result<(), TxnAbort> {
-    let level = applied.level;
-    let needed = change.level();
-    if level < needed {
-        return Err(Rejection::LevelTooLow { level, needed }.into());
-    }
     match change {
         MirrorChange::Take { name, was, steps } => {
             let steps: Vec<Step<'_>> = steps.iter().map(|step| (step, &[][..])).collect();
@@ -73,7 +119,7 @@ fn execute(store: &Store, applied: &mut Applied, change: &MirrorChange, at: Wall
             }
             Ok(())
         }
-        MirrorChange::Remove { name } if level >= Level::CHECKED_APPLY => {
+        MirrorChange::Remove { name } if applied.level >= Level::CHECKED_APPLY => {
             leases::promote(store, applied, name, Promotion::SourceLost, at)
         }
         MirrorChange::RemovePaused { name } => {

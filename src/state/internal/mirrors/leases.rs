@@ -91,12 +91,7 @@ pub(super) fn forget(
     Ok(())
 }
 
-pub(in crate::state) fn has_source_lease(
-    store: &Store,
-    applied: &Applied,
-    name: &str,
-    key: &[u8],
-) -> Result<bool, Error> {
+pub(super) fn has_source_lease(store: &Store, applied: &Applied, name: &str, key: &[u8]) -> Result<bool, Error> {
     Ok(internal::get(&store.internal, LeaseKey(name, key), applied.internal.turn)?.is_some())
 }
 

@@ -5,21 +5,29 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{QuotaChange, Quotas, UsageDelta};
-use crate::state::command::rejection::Rejection;
+use crate::state::access::authorize::Authorizer;
+use crate::state::command::Reply;
+use crate::state::command::rejection::{Rejection, TxnAbort};
+use crate::state::command::replicated::{ApplyContext, Replicated};
 use crate::state::level::Level;
 use crate::state::mvcc::record::Change;
-use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::space::{LiveValue, RecordSpace};
 use crate::storage::Error;
 
-impl Applied {
-    /// Applies or rejects a quota command.
-    pub(in crate::state) fn change_quotas(&mut self, change: &QuotaChange) -> Result<(), Rejection> {
-        if self.level < Level::QUOTAS {
-            return Err(Rejection::LevelTooLow { level: self.level, needed: Level::QUOTAS });
-        }
-        let revision = self.revision;
-        self.quotas.apply(change, revision)
+impl Replicated for QuotaChange {
+    const KIND: u32 = 4;
+
+    fn needed_level(&self) -> Level {
+        Level::QUOTAS
+    }
+
+    fn apply(&self, ApplyContext { applied, .. }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        applied.quotas.apply(self, applied.revision)?;
+        Ok(Reply::Done)
+    }
+
+    fn authorize(&self, authorizer: &Authorizer<'_>) -> Result<(), TxnAbort> {
+        if let Self::Count { .. } = self { authorizer.admin_or_anonymous() } else { authorizer.admin() }
     }
 }
 

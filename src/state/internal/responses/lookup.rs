@@ -8,7 +8,7 @@ use super::{NAME_BYTES_MAX, StoredResponse};
 use crate::state::access::caller::Principal;
 use crate::state::access::permissions::{KeySpan, Permission};
 use crate::state::access::users::Users;
-use crate::state::command::rejection::{Denial, Rejection};
+use crate::state::command::rejection::{Denial, Rejection, TxnAbort};
 use crate::state::command::{OpReply, RequestId, TxnReply};
 use crate::state::internal;
 use crate::state::internal::internal_keys::InternalKey;
@@ -110,22 +110,22 @@ fn stored(space: &RecordSpace, name: &str, at: InternalRevision) -> Result<Optio
     if name.len() > NAME_BYTES_MAX { Ok(None) } else { internal::get_as(space, InternalKey::Answer(name), at) }
 }
 
-/// The outcome of a request that was applied before; a rejection if its idempotency key was used for another request.
-pub(in crate::state) fn find_outcome(
+/// The response to a request that was applied before; a rejection if its idempotency key was used for another request.
+pub(in crate::state) fn find_reply(
     space: &RecordSpace,
     applied: &Applied,
     principal: &Principal,
     request: &RequestId,
-) -> Result<Option<Result<TxnReply, Rejection>>, Error> {
+) -> Result<Option<TxnReply>, TxnAbort> {
     if applied.level < Level::STORED_RESPONSES {
         return Ok(None);
     }
     let lookup = ResponseLookup { space, internal_revision: applied.internal.turn, users: &applied.users, principal };
     Ok(match lookup.exact(&request.key)? {
-        Some(response) if response.fingerprint == request.fingerprint => Some(Ok(response.reply)),
-        Some(_) => Some(Err(Rejection::RequestReused { key: request.key.clone() })),
+        Some(response) if response.fingerprint == request.fingerprint => Some(response.reply),
+        Some(_) => return Err(Rejection::RequestReused { key: request.key.clone() }.into()),
         None if applied.level < Level::CHECKED_APPLY => None,
-        None => lookup.earlier_attempt(request)?.map(|(_, response)| Ok(response.reply)),
+        None => lookup.earlier_attempt(request)?.map(|(_, response)| response.reply),
     })
 }
 

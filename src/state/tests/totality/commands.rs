@@ -137,11 +137,11 @@ impl Generator {
 
     fn operation(&mut self, state: &Applied) -> Operation {
         match self.below(20) {
-            0 if self.one_in(4) => Operation::BackupDirectory {
+            0 if self.one_in(4) => Operation::BackupDirectory(BackupDirectory {
                 url: self.name(),
                 id: self.pick(&[0, 1, u64::MAX]),
                 replaces: self.one_in(2),
-            },
+            }),
             0 => Operation::Target(self.target_change(state)),
             1 if self.one_in(2) => Operation::Raise(Level::new(self.random.random_range(0..=self.level.get()))),
             1 => Operation::Compact(if self.one_in(2) { state.revision } else { self.revision() }),
@@ -150,12 +150,12 @@ impl Generator {
                 let leases = self.several(4, Self::lease);
                 let term = Term::new(self.pick(&[1, 1, u64::MAX]));
                 let turn = if self.one_in(2) { state.internal.turn } else { InternalRevision::new(self.number()) };
-                Operation::Expire { leases, term, turn }
+                Operation::Expire(Expiry { leases, term, turn })
             }
             5..=7 => Operation::Users(self.user_change()),
             13 if self.level >= Level::USER_COPIES || self.one_in(8) => self.user_copy(state),
             8..=11 => Operation::Mirror(self.mirror_change(state)),
-            12 => Operation::OrderedTxn(self.txn_at_limits()),
+            12 => Operation::OrderedTxn(OrderedTxn(self.txn_at_limits())),
             _ => Operation::Txn(self.txn_at_limits()),
         }
     }

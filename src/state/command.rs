@@ -9,7 +9,7 @@ pub(super) mod batch;
 pub(super) mod copies;
 pub(super) mod cost;
 pub(super) mod log_entry;
-pub(super) mod nesting;
+mod nesting;
 mod operations;
 pub(super) mod rejection;
 mod replica_fault;
@@ -25,9 +25,10 @@ use crate::codec::shared;
 use crate::types::{Key, LeaseId, Revision, Selector, WallTime};
 pub use operations::Operation;
 use rejection::Rejection;
+pub use replica_fault::ReplicaFault;
 
 /// One client command, as stored in the log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Command {
     /// When the leader proposed it, on the leader's clock: the only time the state machine knows. Zero until stamped.
     pub proposed_at: WallTime,
@@ -48,12 +49,36 @@ impl Command {
 }
 
 /// The idempotency key of a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestId {
     /// 1 to 128 characters, chosen by the client.
     pub key: String,
     /// A digest of the request, which detects reuse of the key for a different request.
     pub fingerprint: u128,
+    /// The ranges at past revisions that were read before the proposal, which the stored response needs.
+    pub(crate) reads: Option<Box<PastReads>>,
+}
+
+impl RequestId {
+    /// A request as its client sent it.
+    pub fn new(key: impl Into<String>, fingerprint: u128) -> Self {
+        Self { key: key.into(), fingerprint, reads: None }
+    }
+}
+
+/// The results that were read for a transaction before its proposal: one entry for each operation of each branch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PastReads {
+    pub(super) success: Vec<PastRead>,
+    pub(super) failure: Vec<PastRead>,
+}
+
+/// The result of one operation, or `Applied` if `apply` computes it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum PastRead {
+    Applied,
+    Read(OpReply),
+    Txn(#[serde(deserialize_with = "nesting::nested")] PastReads),
 }
 
 /// How the changes of one revision are numbered. etcd's watches deliver them in that order.
@@ -75,7 +100,7 @@ pub struct Txn {
 }
 
 /// One comparison. The key's current field is on the left of the operator, and the operand on the right.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compare {
     /// The key to compare.
     pub key: Key,
@@ -83,6 +108,13 @@ pub struct Compare {
     pub target: CompareTarget,
     /// The operator.
     pub operator: CompareOperator,
+}
+
+impl Compare {
+    /// A [`CompareTarget::UnchangedSince`] of a key.
+    pub(super) fn unchanged_since(key: Key, revision: Revision) -> Self {
+        Self { key, target: CompareTarget::UnchangedSince(revision), operator: CompareOperator::LessOrEqual }
+    }
 }
 
 /// A property with the operand it is compared to. An absent key has version, revisions and lease 0; a comparison of its
@@ -108,6 +140,11 @@ pub enum CompareTarget {
         #[serde(deserialize_with = "nesting::nested")]
         target: Box<CompareTarget>,
     },
+    /// Holds if the key was neither put nor deleted after this revision, and the revision is not compacted. Unlike other
+    /// comparisons, it notices that an absent key was created and deleted again. The operator is ignored. From
+    /// `Level::UNCHANGED_GUARDS` on. It has no encoding of its own (`batch`), and serde needs such a variant to be the last.
+    #[serde(skip)]
+    UnchangedSince(Revision),
 }
 
 /// An operator of a comparison.

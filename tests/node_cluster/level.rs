@@ -320,7 +320,7 @@ async fn callers_are_authorized_at_format_level_8_and_valid_writes_succeed_while
     n1.node.raise_level(Level::LINKED_VALUES, deadline).await.unwrap();
     let write_as = async |node: &TestNode, principal: Principal, name: Option<&str>| {
         let put = TxnOp::Put { key: key("k"), value: Bytes::new(), lease: LeaseId::ZERO };
-        let request = name.map(|name| RequestId { key: name.to_owned(), fingerprint: 1 });
+        let request = name.map(|name| RequestId::new(name, 1));
         node.node.write(Txn { success: vec![put], ..Txn::default() }, principal, request, deadline).await
     };
     let change = async |change| n1.node.change_users(change, deadline).await.unwrap();

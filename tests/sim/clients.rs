@@ -123,7 +123,7 @@ impl Op {
     /// The idempotency key. With the planted bug, each attempt has a different one.
     fn request(&self, planted: Option<Planted>) -> RequestId {
         let attempt = if planted == Some(Planted::DoubleApply) { self.repeats } else { 0 };
-        RequestId { key: format!("{} {attempt}", self.id), fingerprint: u128::from(self.id) }
+        RequestId::new(format!("{} {attempt}", self.id), u128::from(self.id))
     }
 }
 

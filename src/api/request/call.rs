@@ -183,7 +183,7 @@ impl Call {
             digest.update(&(part.len() as u64).to_le_bytes());
             digest.update(part);
         }
-        self.idempotency_key = Some(RequestId { key: name.to_owned(), fingerprint: digest.digest128() });
+        self.idempotency_key = Some(RequestId::new(name, digest.digest128()));
         Ok(())
     }
 

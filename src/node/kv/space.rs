@@ -81,7 +81,9 @@ fn added_bytes(command: &Command) -> Option<u64> {
                 TxnOp::Delete { .. } | TxnOp::Revoke { .. } | TxnOp::Txn(_) => false,
             };
             let size = txn.has(&adds).then(|| txn.size())?;
-            size.bytes + size.parts * OPERATION_BYTES + command.request.as_ref().map_or(0, |request| request.key.len())
+            size.bytes
+                + size.parts * OPERATION_BYTES
+                + command.request.as_ref().map_or(0, |request| request.logged_key().len())
         }
         None => command.carried_values().iter().map(|(key, value)| key.len() + value.len() + OPERATION_BYTES).sum(),
     };

@@ -24,7 +24,7 @@ pub(in crate::raft) fn payload_bytes(command: &Command) -> usize {
     let Some(txn) = command.operation.txn() else {
         return PART_OVERHEAD_BYTES + postcard::serialized_size(command).expect("plain data is always serialized");
     };
-    let request = command.request.as_ref().map_or(0, |request| request.key.len());
+    let request = command.request.as_ref().map_or(0, |request| request.logged_key().len());
     let size = txn.size();
     command.principal.payload_len() + request + size.bytes + PART_OVERHEAD_BYTES * (1 + size.parts)
 }

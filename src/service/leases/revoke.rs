@@ -62,9 +62,8 @@ impl LeaseService {
             tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
             // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
             // distinct from any key that a client can send.
-            let idempotency_key = idempotency_key.as_ref().map(|id| RequestId {
-                key: caller.scoped_idempotency_key(&format!("{}\n{part}", id.key)),
-                fingerprint: id.fingerprint,
+            let idempotency_key = idempotency_key.as_ref().map(|id| {
+                RequestId::new(caller.scoped_idempotency_key(&format!("{}\n{part}", id.key)), id.fingerprint)
             });
             match Box::pin(self.revoke_part(&caller, lease, idempotency_key, deadline)).await {
                 Ok(Some(next)) => reply = next,

@@ -4,7 +4,7 @@
 
 use super::permissions::{KeySpan, Permission};
 use crate::state::command::{CompareTarget, Txn, TxnOp};
-use crate::types::{Key, LeaseId, Selector};
+use crate::types::{Key, KeyRange, LeaseId, Selector};
 
 pub(super) fn claim_lease_of(selector: &Selector) -> Option<LeaseId> {
     if let Selector::Key(key) = selector { LeaseId::of_claim(key.as_ref()) } else { None }
@@ -34,7 +34,7 @@ impl Txn {
         let mut reads = Vec::new();
         for compare in &self.compares {
             match compare.target {
-                CompareTarget::Every { .. } => {}
+                CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_) => {}
                 CompareTarget::CreateRevision(_) => reads.extend(read(&compare.key, true)),
                 _ => reads.extend(read(&compare.key, false)),
             }
@@ -79,6 +79,9 @@ impl Txn {
             match &compare.target {
                 CompareTarget::Every { end, .. } => {
                     check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?;
+                }
+                CompareTarget::UnchangedSince(_) => {
+                    check(Permission::Read, (&KeyRange::single(&compare.key)).into(), None)?
                 }
                 _ => check(Permission::Read, KeySpan::one(key), LeaseId::of_claim(key))?,
             }

@@ -5,43 +5,15 @@
 
 use std::cmp::Ordering;
 
-use bytes::Bytes;
-
 use crate::state::command::{Compare, CompareOperator, CompareTarget};
 use crate::state::mvcc::interval::Interval;
 use crate::state::mvcc::scan::LiveScan;
 use crate::state::mvcc::space::LiveValue;
 use crate::state::read::query::{ReadCost, RecordReader};
 use crate::storage::Order;
-use crate::types::{Key, KeyRange, Revision};
-
-/// Marks a [`Compare::unchanged_since`].
-const UNCHANGED: Bytes = Bytes::from_static(b"unchanged");
 
 impl Compare {
-    /// Holds if the key was neither put nor deleted after a revision, and that revision is not compacted. Unlike other
-    /// comparisons, it notices that an absent key was created and deleted again.
-    ///
-    /// [`CompareTarget`] is released and can take no new variant. So this is a nested range comparison, which no client
-    /// can send and which is malformed below `Level::UNCHANGED_GUARDS`.
-    pub(in crate::state) fn unchanged_since(key: Key, revision: Revision) -> Self {
-        let every = |end, target| CompareTarget::Every { end, target: Box::new(target) };
-        let marked = every(Some(UNCHANGED), CompareTarget::ModRevision(revision));
-        let target = every(KeyRange::single(&key).end().cloned(), marked);
-        Self { key, target, operator: CompareOperator::LessOrEqual }
-    }
-
-    /// The revision of a [`Self::unchanged_since`].
-    pub(in crate::state) fn unchanged_revision(&self) -> Option<Revision> {
-        let CompareTarget::Every { target, .. } = &self.target else { return None };
-        let CompareTarget::Every { end: Some(mark), target } = &**target else { return None };
-        let CompareTarget::ModRevision(revision) = **target else { return None };
-        (*mark == UNCHANGED).then_some(revision)
-    }
-}
-
-impl Compare {
-    /// Evaluates any comparison but [`Self::unchanged_since`], in the log or on a view.
+    /// Evaluates any comparison but [`CompareTarget::UnchangedSince`], in the log or on a view.
     pub(in crate::state) fn holds<'a, R: RecordReader<'a>>(&self, reader: &mut R) -> Result<bool, R::Error> {
         let (space, at) = reader.source();
         let key = self.key.as_bytes();
@@ -87,7 +59,9 @@ impl Compare {
             }
             (CompareTarget::Lease(operand), _) => meta.lease.cmp(operand),
             // A comparison with the value of an absent key never holds. Ranges can't be nested.
-            (CompareTarget::Value(_), None) | (CompareTarget::Every { .. }, _) => return Ok(false),
+            (CompareTarget::Value(_), None) | (CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_), _) => {
+                return Ok(false);
+            }
         }))
     }
 }

@@ -11,11 +11,10 @@ use crate::state::command::rejection::TxnAbort;
 use crate::state::command::replicated::{ApplyContext, Replicated};
 use crate::state::command::{ChangeOrder, Command, CompareTarget, Reply, Txn, TxnOp, TxnReply};
 use crate::state::disk::lost_values::LostValueCheck;
-use crate::state::internal::{mirrors, responses};
+use crate::state::internal::responses;
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::store::Store;
-use crate::state::read::past_reads::PastReads;
 use crate::types::Revision;
 
 impl Replicated for Txn {
@@ -128,19 +127,17 @@ fn write(
     if takes_first_revision(applied, command, txn) {
         applied.revision = Revision::new(1);
     }
-    if let Some(revision) = command.fault_revision(applied) {
-        applied.revision = revision;
-        mirrors::record_fault(store, applied)?;
-    }
-    let request = command.request.as_ref().map(|request| PastReads::detach(request, applied.level)).transpose()?;
-    if let Some((request, _)) = &request
+    let request = command.request.as_ref().map(|request| request.at_level(applied.level)).transpose()?;
+    if let Some(request) = &request
         && let Some(stored) = responses::find_reply(&store.internal, applied, &command.principal, request)?
     {
         return Ok(stored);
     }
     let mut effects = txn::execute(store, txn, applied, &command.principal, order)?;
-    if let Some((request, past_reads)) = request {
-        effects.reply = past_reads.complete(effects.reply);
+    if let Some(request) = request {
+        if let Some(reads) = request.reads.clone() {
+            effects.reply = reads.complete(effects.reply);
+        }
         responses::store(&store.internal, applied, command, &request, &effects.reply, &mut effects.internal)?;
     }
     store.count_copies(command, &effects);

@@ -46,7 +46,7 @@ impl<'a> RecordReader<'a> for TxnContext<'a> {
 impl TxnContext<'_> {
     pub(in crate::state) fn holds(&mut self, compare: &Compare) -> Result<bool, TxnAbort> {
         let key = compare.key.as_bytes();
-        if let Some(since) = compare.unchanged_revision() {
+        if let CompareTarget::UnchangedSince(since) = compare.target {
             // Replicas remove compacted deletes at different times, but all have the later ones.
             let last = self.store.last_change(key, self.current)?;
             return Ok(since >= self.compacted && last.is_none_or(|last| last.revision <= since));

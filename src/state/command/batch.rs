@@ -2,24 +2,36 @@
 //!
 //! A batch uses the oldest format that can hold it, so that older binaries can read everything they can apply. Decoding
 //! distinguishes an unknown format from corruption.
+//!
+//! Three types have no encoding of their own. The log has them in forms that no client can send, and only this file
+//! knows those forms:
+//!
+//! | type | form in the log |
+//! |---|---|
+//! | [`ReplicaFault`] | a transaction of the cluster itself, with only a comparison of [`FAULT_KEY`] |
+//! | [`RequestId::reads`] | an idempotency key of [`READS_PREFIX`], the results as postcard in base64, a NUL, and the key |
+//! | [`CompareTarget::UnchangedSince`] | a comparison of the key's range, which contains one with the end [`UNCHANGED_END`] |
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, Cow};
 use std::convert::Infallible;
 use std::fmt;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::operations::KINDS;
+use super::rejection::Rejection;
 use super::replicated::KIND_OF_LEVEL_NINE;
-use super::{Command, Operation};
+use super::{Command, Compare, CompareOperator, CompareTarget, Operation, ReplicaFault, RequestId, Txn};
 use crate::codec::{binary, shared};
 use crate::state::access::caller::Principal;
 use crate::state::access::users::UserChange;
 use crate::state::disk::value_origins::ValueOrigins;
 use crate::state::level::Level;
 use crate::storage::{LINKED_BYTES_MIN, LogOrigin};
-use crate::types::WallTime;
+use crate::types::{Key, KeyRange, WallTime};
 
 impl Command {
     /// The command kind that a decoder must know.
@@ -50,6 +62,11 @@ const BATCH_WITH_QUOTAS: u8 = 4;
 /// corruption.
 const BATCH_OF_KINDS: u8 = 5;
 const BATCH_VERSION: u8 = BATCH_OF_KINDS;
+
+const FAULT_KEY: &str = "\0replica fault\0";
+/// No header can hold a NUL, so no client can send this.
+const READS_PREFIX: &str = "\0past reads\0";
+const UNCHANGED_END: Bytes = Bytes::from_static(b"unchanged");
 
 /// Commands that are sent and logged together, encoded once: a version byte, then postcard.
 ///
@@ -250,15 +267,120 @@ impl From<Bytes> for Batch {
     }
 }
 
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { proposed_at, principal, request, operation } = self;
+        if let Operation::ReplicaFault(fault) = operation {
+            return (proposed_at, principal, request, &Operation::Txn(Txn::from(*fault))).serialize(serializer);
+        }
+        (proposed_at, principal, request, operation).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Command {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (proposed_at, principal, request, operation) = Deserialize::deserialize(deserializer)?;
+        let mut command = Self { proposed_at, principal, request, operation };
+        if let Self { principal: Principal::System, request: None, operation: Operation::Txn(txn), .. } = &command
+            && let [Compare { key, target: CompareTarget::ModRevision(returned), operator }] = &txn.compares[..]
+            && key.as_bytes() == FAULT_KEY
+            && txn.success.is_empty()
+            && txn.failure.is_empty()
+        {
+            let is_lost = *operator != CompareOperator::Equal;
+            command.operation = Operation::ReplicaFault(ReplicaFault { returned: *returned, is_lost });
+        }
+        Ok(command)
+    }
+}
+
+impl From<ReplicaFault> for Txn {
+    fn from(ReplicaFault { returned, is_lost }: ReplicaFault) -> Self {
+        let key = Key::new(FAULT_KEY).expect("it is short and not empty");
+        let operator = if is_lost { CompareOperator::Greater } else { CompareOperator::Equal };
+        Self {
+            compares: vec![Compare { key, target: CompareTarget::ModRevision(returned), operator }],
+            ..Self::default()
+        }
+    }
+}
+
+impl RequestId {
+    /// The idempotency key in the log, which includes the past reads.
+    pub(crate) fn logged_key(&self) -> Cow<'_, str> {
+        let Some(reads) = &self.reads else { return Cow::Borrowed(&self.key) };
+        let encoded = postcard::to_vec(reads).expect("plain data is always serialized");
+        Cow::Owned(format!("{READS_PREFIX}{}\0{}", BASE64_STANDARD.encode(encoded), self.key))
+    }
+
+    /// The request as a format level understands it. Below [`Level::CARRIED_READS`], the logged key has no parts.
+    pub(in crate::state) fn at_level(&self, level: Level) -> Result<Cow<'_, Self>, Rejection> {
+        match (&self.reads, level >= Level::CARRIED_READS) {
+            (Some(_), false) => Ok(Cow::Owned(Self::new(self.logged_key(), self.fingerprint))),
+            (None, true) if self.key.starts_with(READS_PREFIX) => {
+                Err(Rejection::Malformed("the results of its past ranges can't be decoded".to_owned()))
+            }
+            _ => Ok(Cow::Borrowed(self)),
+        }
+    }
+}
+
+impl Serialize for RequestId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        (self.logged_key(), self.fingerprint).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for RequestId {
+    /// Invalid past reads stay in the key, so that only their command is rejected.
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (logged, fingerprint) = <(String, u128)>::deserialize(deserializer)?;
+        let with_reads = logged.strip_prefix(READS_PREFIX).and_then(|rest| {
+            let (encoded, key) = rest.split_once('\0')?;
+            let reads = binary::decode(&BASE64_STANDARD.decode(encoded).ok()?).ok()?;
+            Some(Self { key: key.to_owned(), fingerprint, reads: Some(reads) })
+        });
+        Ok(with_reads.unwrap_or_else(|| Self::new(logged, fingerprint)))
+    }
+}
+
+impl Serialize for Compare {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { key, target, operator } = self;
+        if let CompareTarget::UnchangedSince(revision) = *target {
+            let every = |end, target| CompareTarget::Every { end, target: Box::new(target) };
+            let marked = every(Some(UNCHANGED_END), CompareTarget::ModRevision(revision));
+            return (key, &every(KeyRange::single(key).end().cloned(), marked), operator).serialize(serializer);
+        }
+        (key, target, operator).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Compare {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let (key, mut target, operator) = <(Key, CompareTarget, CompareOperator)>::deserialize(deserializer)?;
+        if let CompareTarget::Every { end, target: outer } = &target
+            && let CompareTarget::Every { end: Some(mark), target: inner } = &**outer
+            && let CompareTarget::ModRevision(revision) = **inner
+            && *mark == UNCHANGED_END
+            && end.as_ref() == KeyRange::single(&key).end()
+        {
+            target = CompareTarget::UnchangedSince(revision);
+        }
+        Ok(Self { key, target, operator })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::command::{PastRead, PastReads};
     use crate::state::{
-        Compare, CompareOperator, CompareTarget, Expiry, OpReply, Outcome, Principal, Query, QuotaChange, Record,
-        RecordMeta, Rejection, Reply, RequestId, SortBy, Span, TargetChange, Txn, TxnOp, TxnReply,
+        Expiry, OpReply, Outcome, Principal, Query, QuotaChange, Record, RecordMeta, Reply, SortBy, Span, TargetChange,
+        TxnOp, TxnReply,
     };
     use crate::test_support::golden;
-    use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision, Selector, Term};
+    use crate::types::{InternalRevision, LeaseId, Revision, Selector, Term};
 
     fn key(text: &'static str) -> Key {
         Key::new(text).unwrap()
@@ -296,7 +418,7 @@ mod tests {
             request,
             operation: Operation::Txn(txn),
         };
-        let request = RequestId { key: "id".into(), fingerprint: u128::MAX - 1 };
+        let request = RequestId::new("id", u128::MAX - 1);
         vec![
             command(Principal::Anonymous, None, Txn::default()),
             command(Principal::System, None, Txn::default()),
@@ -516,6 +638,46 @@ mod tests {
         assert_eq!(batch.proposed_at(), Some(commands[0].proposed_at));
         assert_eq!(batch.commands(), Ok(commands));
         assert_eq!(postcard::from_bytes(&stored["outcomes"]), Ok(extended_outcomes()));
+    }
+
+    /// Checks both directions, so that members of other releases read what this one writes.
+    fn assert_logged_as(command: Command, bytes: &[u8]) {
+        let commands = vec![command];
+        assert_eq!(Batch::new(&commands).as_bytes(), bytes);
+        assert_eq!(Batch::from(Bytes::copy_from_slice(bytes)).commands(), Ok(commands));
+    }
+
+    fn anonymous(txn: Txn) -> Command {
+        Command::new(WallTime::ZERO, Operation::Txn(txn))
+    }
+
+    #[test]
+    fn a_replica_fault_is_logged_as_a_comparison_of_a_reserved_key_by_the_cluster() {
+        let fault = |is_lost| Command::replica_fault(Revision::new(300), is_lost);
+        assert_logged_as(fault(false), b"\x01\x01\0\x01\0\0\x01\x0F\0replica fault\0\x03\xAC\x02\0\0\0");
+        assert_logged_as(fault(true), b"\x01\x01\0\x01\0\0\x01\x0F\0replica fault\0\x03\xAC\x02\x03\0\0");
+        // A client may use that key.
+        let txn = Txn::from(ReplicaFault { returned: Revision::new(300), is_lost: false });
+        assert_logged_as(anonymous(txn), b"\x01\x01\0\0\0\0\x01\x0F\0replica fault\0\x03\xAC\x02\0\0\0");
+    }
+
+    #[test]
+    fn past_reads_are_logged_in_the_idempotency_key() {
+        let count = OpReply::Found { records: Vec::new(), count: 5, more: false, keys_only: false };
+        let nested = PastReads { success: Vec::new(), failure: vec![PastRead::Applied] };
+        let success = vec![PastRead::Applied, PastRead::Read(count), PastRead::Txn(nested)];
+        let request = PastReads { success, failure: Vec::new() }.attach(RequestId::new("name", 7));
+        let with = |request| Command { request: Some(request), ..anonymous(Txn::default()) };
+        assert_logged_as(with(request), b"\x01\x01\0\0\x01\x25\0past reads\0AwABBAAFAAACAAEAAA==\0name\x07\0\0\0\0");
+        let truncated = RequestId::new("\0past reads\0AwAB\0name", 7);
+        assert_logged_as(with(truncated), b"\x01\x01\0\0\x01\x15\0past reads\0AwAB\0name\x07\0\0\0\0");
+    }
+
+    #[test]
+    fn a_guard_of_an_unchanged_key_is_logged_as_a_nested_range_comparison() {
+        let compares = vec![Compare::unchanged_since(key("k"), Revision::new(7))];
+        let bytes = b"\x05\x01\x05\x1D\0\0\0\0\x01\x01k\x05\x01\x02k\0\x05\x01\x09unchanged\x03\x07\x04\0\0";
+        assert_logged_as(anonymous(Txn { compares, ..Txn::default() }), bytes);
     }
 
     #[test]

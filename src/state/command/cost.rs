@@ -30,7 +30,7 @@ impl Txn {
 
 fn txn_cost(txn: &Txn) -> usize {
     let compares = txn.compares.iter().map(|compare| match compare.target {
-        CompareTarget::Every { .. } => UNBOUNDED,
+        CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_) => UNBOUNDED,
         CompareTarget::Value(_) => VALUE_READ,
         _ => 1,
     });

@@ -4,10 +4,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::rejection::{Rejection, TxnAbort};
+use super::replica_fault::ReplicaFault;
 use super::replicated::{ApplyContext, Replicated};
 use super::txn_limits::STORABLE_BYTES_MAX;
 use super::{Command, Reply, Txn};
 use crate::state::access::authorize::Authorizer;
+use crate::state::access::caller::Principal;
 use crate::state::access::users::UserChange;
 use crate::state::apply::txn_command::OrderedTxn;
 use crate::state::disk::lost_values::LostValueCheck;
@@ -17,8 +19,9 @@ use crate::state::internal::leases::Expiry;
 use crate::state::internal::mirrors::MirrorChange;
 use crate::state::internal::quotas::QuotaChange;
 use crate::state::level::Level;
-use crate::types::Revision;
+use crate::state::mvcc::schema::Applied;
 use crate::types::limits::REQUEST_BYTES_CEILING;
+use crate::types::{Revision, WallTime};
 
 /// The most bytes of keys and values that are proposed below [`Level::LARGE_TXNS`]. With the other entries of an append,
 /// they fit into a peer message of 0.2.0.
@@ -30,6 +33,10 @@ macro_rules! operations {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         pub enum Operation {
             $($(#[$doc])* $variant($payload),)+
+            /// Records that a replica has served wrong data. It has no encoding of its own (`batch`), and serde needs
+            /// such a variant to be the last.
+            #[serde(skip)]
+            ReplicaFault(ReplicaFault),
         }
 
         /// The newest kind of each operation.
@@ -40,6 +47,7 @@ macro_rules! operations {
             ($operation:expr, $name:ident => $expression:expr) => {
                 match $operation {
                     $(Operation::$variant($name) => $expression,)+
+                    Operation::ReplicaFault($name) => $expression,
                 }
             };
         }
@@ -134,6 +142,17 @@ impl Operation {
 }
 
 impl Command {
+    /// The command that records a [`ReplicaFault`].
+    pub(crate) fn replica_fault(returned: Revision, is_lost: bool) -> Self {
+        let operation = Operation::ReplicaFault(ReplicaFault { returned, is_lost });
+        Self { principal: Principal::System, ..Self::new(WallTime::ZERO, operation) }
+    }
+
+    /// The revision that a state skips to, if this is a [`ReplicaFault`] that it has not recorded yet.
+    pub(crate) fn fault_revision(&self, applied: &Applied) -> Option<Revision> {
+        if let Operation::ReplicaFault(fault) = self.operation { fault.skips_to(applied) } else { None }
+    }
+
     /// An upper estimate of the work to apply this command, in key lookups.
     pub(crate) fn cost(&self) -> usize {
         dispatch!(&self.operation, payload => Replicated::cost(payload))

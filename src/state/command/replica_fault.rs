@@ -1,50 +1,58 @@
-//! The command that records that a replica has served wrong data.
+//! [`ReplicaFault`]: the operation that records that a replica has served wrong data.
 //!
 //! - The store skips the revisions that the replica has returned, and takes one more, which has no change. No client or
 //!   mirror then waits for a revision that the true state lacks.
 //! - That revision is kept, so that mirrors of this cluster find out even if the wrong member never returns.
 //! - Feeds report a gap, because their progress may count the wrong replica's revisions.
-//!
-//! The command is a transaction of the cluster itself, with only a comparison of a reserved key, so every version can
-//! decode it. Below [`Level::REPLICA_FAULTS`] it changes nothing.
 
-use super::{Command, Compare, CompareOperator, CompareTarget, Operation, Txn};
-use crate::state::access::caller::Principal;
+use super::rejection::TxnAbort;
+use super::replicated::{ApplyContext, Replicated};
+use super::{Reply, Txn};
+use crate::state::internal::mirrors;
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
+use crate::types::Revision;
 use crate::types::fencing::UNSEEN_REVISIONS;
-use crate::types::{Key, Revision, WallTime};
-
-const KEY: &str = "\0replica fault\0";
 
 /// An upper bound on the revisions that a lost replica can have created since its last hash comparison.
 const UNOBSERVED_REVISIONS: u64 = 200_000;
 
-impl Command {
-    /// Builds the command that records a replica fault. `returned` is the highest revision that the faulty replica is
-    /// known to have served. If the replica `is_lost`, it may have served higher ones.
-    pub(crate) fn replica_fault(returned: Revision, is_lost: bool) -> Self {
-        let operator = if is_lost { CompareOperator::Greater } else { CompareOperator::Equal };
-        let key = Key::new(KEY).expect("it is short and not empty");
-        let compare = Compare { key, target: CompareTarget::ModRevision(returned), operator };
-        let operation = Operation::Txn(Txn { compares: vec![compare], ..Txn::default() });
-        Self { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation }
-    }
+/// The fault of a replica. Only the cluster itself can propose it, and without an idempotency key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicaFault {
+    /// The highest revision that the replica is known to have served.
+    pub returned: Revision,
+    /// Whether the replica is lost, and so may have served higher revisions.
+    pub is_lost: bool,
+}
 
-    /// The revision that a state skips to, if this is a [`Self::replica_fault`] that it has not recorded yet.
-    pub(crate) fn fault_revision(&self, applied: &Applied) -> Option<Revision> {
-        let (Operation::Txn(txn), Principal::System, None) = (&self.operation, &self.principal, &self.request) else {
-            return None;
-        };
-        let [Compare { key, target: CompareTarget::ModRevision(returned), operator }] = &txn.compares[..] else {
-            return None;
-        };
-        let is_fault = txn.success.is_empty() && txn.failure.is_empty() && key.as_bytes() == KEY;
+impl ReplicaFault {
+    /// The revision that a state skips to, if it has not recorded this fault yet.
+    pub(super) fn skips_to(self, applied: &Applied) -> Option<Revision> {
+        let returned = self.returned.get();
         let next = applied.mirrors.next_revision(applied.revision);
         // Treat a `returned` revision that is far ahead as corrupt. Skipping to it could exhaust the revisions.
-        let is_plausible = returned.get().saturating_sub(next.get()) < UNSEEN_REVISIONS;
-        let is_new = applied.level >= Level::REPLICA_FAULTS && *returned >= applied.mirrors.fault_revision();
-        let margin = if *operator == CompareOperator::Equal { 0 } else { UNOBSERVED_REVISIONS };
-        (is_fault && is_plausible && is_new).then(|| next.max(Revision::new(returned.get().saturating_add(margin + 1))))
+        let is_plausible = returned.saturating_sub(next.get()) < UNSEEN_REVISIONS;
+        let is_new = applied.level >= Level::REPLICA_FAULTS && self.returned >= applied.mirrors.fault_revision();
+        let margin = if self.is_lost { UNOBSERVED_REVISIONS } else { 0 };
+        (is_plausible && is_new).then(|| next.max(Revision::new(returned.saturating_add(margin + 1))))
+    }
+}
+
+/// The log has a fault as a transaction (`batch`), so it has that transaction's kind and response.
+impl Replicated for ReplicaFault {
+    const KIND: u32 = 0;
+
+    /// Below [`Level::REPLICA_FAULTS`] it succeeds, and changes nothing.
+    fn needed_level(&self) -> Level {
+        Level::FIRST
+    }
+
+    fn apply(&self, context: ApplyContext<'_>) -> Result<Reply, TxnAbort> {
+        if let Some(revision) = self.skips_to(context.applied) {
+            context.applied.revision = revision;
+            mirrors::record_fault(context.store, context.applied)?;
+        }
+        Txn::from(*self).apply(context)
     }
 }

@@ -47,7 +47,9 @@ impl Txn {
             | TxnOp::Revoke { .. }
             | TxnOp::PutFor { .. } => true,
         };
-        self.compares.iter().any(|compare| matches!(compare.target, CompareTarget::Every { .. }))
+        self.compares
+            .iter()
+            .any(|compare| matches!(compare.target, CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_)))
             || self.success.iter().chain(&self.failure).any(is_extended)
     }
 
@@ -176,6 +178,8 @@ fn selector_bytes(selector: &Selector) -> usize {
 fn compare_bytes(compare: &Compare) -> usize {
     let (target, end) = match &compare.target {
         CompareTarget::Every { end, target } => (&**target, end.as_ref().map_or(0, Bytes::len)),
+        // The log has it as the range of its key.
+        target @ CompareTarget::UnchangedSince(_) => (target, compare.key.as_bytes().len() + 1),
         target => (target, 0),
     };
     let operand = if let CompareTarget::Value(value) = target { value.len() } else { 0 };
@@ -220,12 +224,17 @@ fn count_branch(branch: &[TxnOp], depth: usize, level: Level) -> Result<BranchCo
 
 fn check_compares(txn: &Txn, level: Level) -> Result<(), String> {
     for compare in &txn.compares {
-        if let CompareTarget::Every { end, target } = &compare.target {
-            KeyRange::new(compare.key.as_bytes().clone(), end.clone()).map_err(|error| error.to_string())?;
-            let is_guard = level >= Level::UNCHANGED_GUARDS && compare.unchanged_revision().is_some();
-            if matches!(**target, CompareTarget::Every { .. }) && !is_guard {
-                return Err("a range comparison cannot contain another range comparison".to_owned());
+        let is_nested = match &compare.target {
+            CompareTarget::Every { end, target } => {
+                KeyRange::new(compare.key.as_bytes().clone(), end.clone()).map_err(|error| error.to_string())?;
+                matches!(**target, CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_))
             }
+            // A lower level sees only its form in the log.
+            CompareTarget::UnchangedSince(_) => level < Level::UNCHANGED_GUARDS,
+            _ => false,
+        };
+        if is_nested {
+            return Err("a range comparison cannot contain another range comparison".to_owned());
         }
     }
     Ok(())

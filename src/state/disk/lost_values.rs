@@ -130,7 +130,9 @@ fn with_taken_branch(command: &Command, reader: &StateReader) -> Option<Command>
     let mut command = command.clone();
     let txn = command.operation.txn_mut()?;
     // A view may evaluate these differently from the log.
-    if txn.compares.iter().any(|one| matches!(one.target, CompareTarget::Lease(_) | CompareTarget::Every { .. })) {
+    if txn.compares.iter().any(|one| {
+        matches!(one.target, CompareTarget::Lease(_) | CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_))
+    }) {
         return None;
     }
     let compares = Txn { compares: txn.compares.clone(), ..Txn::default() };

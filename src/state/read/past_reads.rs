@@ -8,14 +8,7 @@
 //! responses.
 //!
 //! The response to a request with an idempotency key is stored, so `apply` needs those results. From
-//! [`Level::CARRIED_READS`] on the command carries them. Its released types can take no new field, so they precede the
-//! idempotency key: [`CARRIED`], the results as postcard in base64, a NUL, and the key.
-
-use std::borrow::Cow;
-
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
-use serde::{Deserialize, Serialize};
+//! `Level::CARRIED_READS` on the command carries them, in its [`RequestId`].
 
 use super::query::QueryResult;
 use super::reader::StateReader;
@@ -23,11 +16,9 @@ use super::view::StateView;
 use super::view_query::QueryError;
 use crate::state::access::caller::Principal;
 use crate::state::apply::txn::{KEYS_MAX, REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
-use crate::state::command::nesting;
 use crate::state::command::rejection::Rejection;
-use crate::state::command::{OpReply, Query, RequestId, SortBy, Span, Txn, TxnOp, TxnReply};
+use crate::state::command::{OpReply, PastRead, PastReads, Query, RequestId, SortBy, Span, Txn, TxnOp, TxnReply};
 use crate::state::internal::responses::RESPONSE_BYTES_MAX;
-use crate::state::level::Level;
 use crate::types::{Revision, Selector, WallTime};
 
 /// A range that is over a limit must reject the transaction only if its branch runs. Its placeholder reads one of these
@@ -35,9 +26,6 @@ use crate::types::{Revision, Selector, WallTime};
 const TOO_MANY_KEYS: Revision = Revision::new(u64::MAX);
 const REPLY_TOO_LARGE: Revision = Revision::new(u64::MAX - 1);
 const TOO_LARGE_TO_STORE: Revision = Revision::new(u64::MAX - 2);
-
-/// Starts an idempotency key that carries results. No header can hold a NUL, so no client can send it.
-const CARRIED: &str = "\0past reads\0";
 
 /// The most memory for one range while it is read. A sorted range whose response is within the limit takes less.
 const WORKING_BYTES_MAX: usize = 6 * TXN_REPLY_BYTES_MAX;
@@ -48,38 +36,10 @@ const HELD_BYTES_MAX: usize = 2 * TXN_REPLY_BYTES_MAX;
 /// Replaces `HELD_BYTES_MAX` if the command carries the results through the log.
 const CARRIED_BYTES_MAX: usize = 2 * RESPONSE_BYTES_MAX;
 
-/// The results that were read for a transaction: one entry for each operation of each branch.
-#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PastReads {
-    success: Vec<Slot>,
-    failure: Vec<Slot>,
-}
-
-/// The result of one operation, or `Applied` if `apply` computes it. Stored in the log: do not reorder the variants.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
-enum Slot {
-    Applied,
-    Read(OpReply),
-    Txn(#[serde(deserialize_with = "nesting::nested")] PastReads),
-}
-
 impl PastReads {
-    /// Encodes these results into the request's idempotency key, which carries them to `apply`.
-    pub(crate) fn attach(&self, request: RequestId) -> RequestId {
-        let encoded = postcard::to_vec(self).expect("plain data is always serialized");
-        RequestId { key: format!("{CARRIED}{}\0{}", BASE64_STANDARD.encode(encoded), request.key), ..request }
-    }
-
-    /// The request as its client sent it, and the results that it carries.
-    pub(in crate::state) fn detach(request: &RequestId, level: Level) -> Result<(Cow<'_, RequestId>, Self), Rejection> {
-        let Some(carried) = request.key.strip_prefix(CARRIED).filter(|_| level >= Level::CARRIED_READS) else {
-            return Ok((Cow::Borrowed(request), Self::default()));
-        };
-        let decoded = carried.split_once('\0').and_then(|(encoded, key)| {
-            let reads = postcard::from_bytes(&BASE64_STANDARD.decode(encoded).ok()?).ok()?;
-            Some((Cow::Owned(RequestId { key: key.to_owned(), fingerprint: request.fingerprint }), reads))
-        });
-        decoded.ok_or_else(|| Rejection::Malformed("the results of its past ranges can't be decoded".to_owned()))
+    /// Makes a request carry these results to `apply`.
+    pub(crate) fn attach(self, request: RequestId) -> RequestId {
+        RequestId { reads: Some(Box::new(self)), ..request }
     }
 
     /// Puts the results into the response of the proposed transaction.
@@ -91,9 +51,9 @@ impl PastReads {
     fn fill(self, succeeded: bool, responses: &mut [OpReply]) {
         for (slot, response) in if succeeded { self.success } else { self.failure }.into_iter().zip(responses) {
             match (slot, response) {
-                (Slot::Read(result), response) => *response = result,
-                (Slot::Txn(inner), OpReply::Txn { succeeded, responses }) => inner.fill(*succeeded, responses),
-                (Slot::Applied | Slot::Txn(_), _) => {}
+                (PastRead::Read(result), response) => *response = result,
+                (PastRead::Txn(inner), OpReply::Txn { succeeded, responses }) => inner.fill(*succeeded, responses),
+                (PastRead::Applied | PastRead::Txn(_), _) => {}
             }
         }
     }
@@ -176,38 +136,38 @@ impl PastReader<'_> {
         Ok(PastReads { success, failure })
     }
 
-    fn branch(&mut self, operations: &mut [TxnOp], usage: &mut Usage) -> Result<Vec<Slot>, QueryError> {
+    fn branch(&mut self, operations: &mut [TxnOp], usage: &mut Usage) -> Result<Vec<PastRead>, QueryError> {
         let slot = |operation: &mut TxnOp| {
             if let TxnOp::Txn(inner) = operation {
-                self.txn(inner, usage).map(Slot::Txn)
+                self.txn(inner, usage).map(PastRead::Txn)
             } else if let TxnOp::Query(query) = operation
                 && matches!(query.selector, Selector::Range(_))
                 && query.revision != Revision::ZERO
             {
                 self.range(query, usage)
             } else {
-                Ok(Slot::Applied)
+                Ok(PastRead::Applied)
             }
         };
         operations.iter_mut().map(slot).collect()
     }
 
-    fn range(&mut self, query: &mut Query, usage: &mut Usage) -> Result<Slot, QueryError> {
+    fn range(&mut self, query: &mut Query, usage: &mut Usage) -> Result<PastRead, QueryError> {
         if let Some(revision) = usage.exceeded() {
             query.revision = revision;
-            return Ok(Slot::Applied);
+            return Ok(PastRead::Applied);
         }
         let QueryResult { records, count, more } = match self.read(query) {
             // Leave a compacted or future revision to `apply`, which rejects it without a scan if this branch runs.
-            Err(QueryError::Revision(_)) => return Ok(Slot::Applied),
+            Err(QueryError::Revision(_)) => return Ok(PastRead::Applied),
             Err(QueryError::OverBudget) if (self.has_time)() => {
                 query.revision = REPLY_TOO_LARGE;
-                return Ok(Slot::Applied);
+                return Ok(PastRead::Applied);
             }
             result => result?,
         };
         if !records.is_empty() && self.held_bytes >= if self.is_stored { CARRIED_BYTES_MAX } else { HELD_BYTES_MAX } {
-            return Ok(Slot::Applied);
+            return Ok(PastRead::Applied);
         }
         let sizes =
             records.iter().map(|record| REPLY_OVERHEAD_BYTES + record.key.as_bytes().len() + record.value.len());
@@ -222,14 +182,14 @@ impl PastReader<'_> {
         usage.stored_bytes += stored_bytes;
         if let Some(revision) = usage.exceeded() {
             query.revision = revision;
-            return Ok(Slot::Applied);
+            return Ok(PastRead::Applied);
         }
         self.held_bytes += if self.is_stored { stored_bytes } else { bytes };
         let no_revision = Span { min: Revision::new(2), max: Revision::new(1) };
         query.revision = Revision::ZERO;
         query.modified = no_revision;
         query.sort = SortBy::Key;
-        Ok(Slot::Read(result))
+        Ok(PastRead::Read(result))
     }
 
     fn read(&mut self, query: &Query) -> Result<QueryResult, QueryError> {

@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     fn write_once(&mut self, principal: &Principal, name: &str, op: TxnOp) -> Outcome {
-        let request = RequestId { key: own_name(principal, name), fingerprint: 7 };
+        let request = RequestId::new(own_name(principal, name), 7);
         self.submit(principal, Some(request), txn(op))
     }
 

@@ -210,7 +210,7 @@ impl Script {
         let fingerprint = next()?;
         let at = next()?;
         let text = next()?;
-        let request = RequestId { key: name.to_owned(), fingerprint: fingerprint.parse()? };
+        let request = RequestId::new(name, fingerprint.parse()?);
         let txn = Txn { success: vec![operation(text)?], ..Txn::default() };
         let command = Command { proposed_at: WallTime::new(at.parse()?), request: Some(request), ..command(txn) };
         Ok(outcome_text(&self.harness.run(command)))

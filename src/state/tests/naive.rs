@@ -260,7 +260,7 @@ fn meets(found: Option<&(RecordMeta, Bytes)>, target: &CompareTarget, operator: 
         CompareTarget::CreateRevision(operand) => meta.create_revision.cmp(operand),
         CompareTarget::ModRevision(operand) => meta.mod_revision.cmp(operand),
         CompareTarget::Lease(operand) => meta.lease.cmp(operand),
-        CompareTarget::Every { .. } => unreachable!("range comparisons are not nested"),
+        CompareTarget::Every { .. } | CompareTarget::UnchangedSince(_) => unreachable!("not generated: {target:?}"),
     };
     match operator {
         CompareOperator::Equal => ordering.is_eq(),

@@ -44,7 +44,7 @@ fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<Requ
     let reader = harness.machine.reader();
     let caller = (&Principal::Anonymous, WallTime::ZERO);
     let reads = reader.read_past_ranges(&mut txn, request.is_some(), caller, &mut || true).unwrap().unwrap();
-    let request = request.map(|request| reads.attach(request));
+    let request = request.map(|request| reads.clone().attach(request));
     let reads = if request.is_some() { PastReads::default() } else { reads };
     let before = harness.engine.rows_read();
     let outcome =
@@ -56,7 +56,7 @@ fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<Requ
 }
 
 fn request(name: impl ToString) -> Option<RequestId> {
-    Some(RequestId { key: name.to_string(), fingerprint: 7 })
+    Some(RequestId::new(name.to_string(), 7))
 }
 
 #[test]
@@ -201,20 +201,26 @@ fn a_retry_gets_the_past_range_of_its_first_attempt_after_a_compaction() {
 }
 
 #[test]
-fn read_results_attached_to_a_command_stay_decodable_and_are_ignored_below_their_format_level() {
+fn logged_read_results_complete_the_stored_response_and_are_part_of_the_key_below_their_format_level() {
     // An applied operation, a count of 5, and a nested transaction with one applied operation in its second branch.
-    let carrying = request("\0past reads\0AwABBAAFAAACAAEAAA==\0name").unwrap();
-    let (sent, reads) = PastReads::detach(&carrying, Level::CARRIED_READS).unwrap();
-    assert_eq!((Some(sent.clone().into_owned()), reads.attach(sent.into_owned())), (request("name"), carrying.clone()));
-    let placeholder = || OpReply::Delete { deleted: 0 };
-    let reply = TxnReply { succeeded: true, revision: Revision::ZERO, responses: vec![placeholder(); 2] };
+    const CARRYING: &str = "\0past reads\0AwABBAAFAAACAAEAAA==\0name";
+    let placeholder = || TxnOp::Delete { selector: Selector::Key(key("absent")) };
+    let txn = Txn { success: vec![placeholder(), placeholder()], ..Txn::default() };
+    let stored_under = |level, logged_key: &str, name: &str| {
+        let mut harness = Harness::new();
+        harness.done(operation(Operation::Raise(level)));
+        let logged = Batch::new(&[Command { request: request(logged_key), ..command(txn.clone()) }]);
+        harness.run(logged.commands().unwrap().remove(0))?;
+        Ok::<_, Rejection>(harness.machine.reader().view().stored_response(name).unwrap().unwrap().1.responses)
+    };
+    let deleted = || OpReply::Delete { deleted: 0 };
     let count = OpReply::Found { records: Vec::new(), count: 5, more: false, keys_only: false };
-    assert_eq!(reads.complete(reply).responses, [placeholder(), count]);
+    assert_eq!(stored_under(Level::CARRIED_READS, CARRYING, "name"), Ok(vec![deleted(), count]));
+    assert_eq!(stored_under(Level::CHECKED_APPLY, CARRYING, CARRYING), Ok(vec![deleted(), deleted()]));
 
-    let (sent, reads) = PastReads::detach(&carrying, Level::CHECKED_APPLY).unwrap();
-    assert_eq!((&*sent, reads), (&carrying, PastReads::default()));
-    let cut = request("\0past reads\0AwAB\0name").unwrap();
-    assert!(matches!(PastReads::detach(&cut, Level::CARRIED_READS), Err(Rejection::Malformed(_))));
+    let truncated = "\0past reads\0AwAB\0name";
+    assert!(matches!(stored_under(Level::CARRIED_READS, truncated, "name"), Err(Rejection::Malformed(_))));
+    assert_eq!(stored_under(Level::CHECKED_APPLY, truncated, truncated), Ok(vec![deleted(), deleted()]));
 }
 
 #[test]

@@ -14,8 +14,11 @@ fn after_skip(level: Level, principal: Principal, to: u64) -> Harness {
     harness.done(put("a", "1"));
     harness.done(put("a", "2"));
     // Several members report one fault.
+    let logged = Batch::new(&[Command { principal, ..Command::replica_fault(Revision::new(to), false) }]);
     for _ in 0..2 {
-        harness.done(Command { principal: principal.clone(), ..Command::replica_fault(Revision::new(to), false) });
+        let reply = harness.run(logged.commands().unwrap().remove(0));
+        let revision = harness.machine.applied().revision;
+        assert_eq!(reply, Ok(Reply::Txn(TxnReply { succeeded: false, revision, responses: Vec::new() })));
     }
     harness
 }

@@ -119,7 +119,7 @@ fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
         let mut machine = open();
         let mut generator = Generator::new(seed, Level::NEWEST);
         // The longest keys of both key spaces, whatever the seed.
-        let request = Some(RequestId { key: "k".repeat(KEY_BYTES_MAX - 1), fingerprint: 1 });
+        let request = Some(RequestId::new("k".repeat(KEY_BYTES_MAX - 1), 1));
         let longest = [put([0xFF; KEY_BYTES_MAX], "v"), Command { request, ..put("k", "v") }];
         machine.apply_entry(position(0), &[operation(Operation::Raise(Level::NEWEST))]).unwrap();
         assert!(machine.apply_entry(position(1), &longest).unwrap().iter().all(Result::is_ok));
@@ -140,8 +140,7 @@ fn the_plain_and_encrypted_disk_engines_can_store_every_applied_command() {
 fn an_idempotency_key_too_long_for_a_record_is_rejected() {
     for level in Level::STORED_RESPONSES.get()..=Level::NEWEST.get() {
         let mut harness = at_level(level);
-        let named =
-            |bytes| Command { request: Some(RequestId { key: "k".repeat(bytes), fingerprint: 1 }), ..put("k", "v") };
+        let named = |bytes| Command { request: Some(RequestId::new("k".repeat(bytes), 1)), ..put("k", "v") };
         assert!(matches!(harness.run(named(KEY_BYTES_MAX)), Err(Rejection::Malformed(_))));
         harness.done(named(KEY_BYTES_MAX - 1));
     }

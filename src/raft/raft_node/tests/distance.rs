@@ -188,7 +188,7 @@ async fn a_write_with_an_idempotency_key_is_applied_once_when_its_leader_dies() 
     withhold(&cluster, 1, &[Channel::Forward], &CancellationToken::new());
     let follower = cluster.node(2);
     let revision = cluster.node(2).applied().borrow().revision;
-    let command = Command { request: Some(RequestId { key: "once".into(), fingerprint: 1 }), ..put("k", "v") };
+    let command = Command { request: Some(RequestId::new("once", 1)), ..put("k", "v") };
     let (outcome, ()) = tokio::join!(follower.submit(command, soon(30_000)), async {
         until("the write is applied", || cluster.value(2, "k").is_some()).await;
         cluster.stop(1).await;

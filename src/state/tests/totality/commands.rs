@@ -30,8 +30,7 @@ impl Generator {
         self.several(3, |this| {
             this.now += this.pick(&[0, 1, 70_000, 700_000]);
             let proposed_at = WallTime::new(if this.one_in(30) { this.number() } else { this.now });
-            let request =
-                this.one_in(3).then(|| RequestId { key: this.name(), fingerprint: this.pick(&[0, u128::MAX]) });
+            let request = this.one_in(3).then(|| RequestId::new(this.name(), this.pick(&[0, u128::MAX])));
             Command { proposed_at, principal: this.principal(), request, operation: this.operation(state) }
         })
     }

@@ -33,8 +33,9 @@ use quorate::internals::clock;
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::snapshot::{self, SnapshotMeta};
 use quorate::internals::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp};
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, NodeId, Term, WallTime};
+
+use crate::storage::MemoryEngine;
 
 const CLUSTER: ClusterId = ClusterId::new(0xC1);
 

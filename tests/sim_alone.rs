@@ -11,6 +11,9 @@ mod harness;
 #[path = "../src/test_support/scale.rs"]
 mod scale;
 mod sim;
+#[path = "support/storage.rs"]
+#[allow(dead_code, reason = "the unit tests use the rest")]
+mod storage;
 
 fn main() -> std::process::ExitCode {
     harness::run(|_| harness::Load::Mixed)

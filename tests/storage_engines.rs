@@ -12,9 +12,11 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 use quorate::internals::encryption::Keyring;
 use quorate::internals::harness::open_store;
-use quorate::internals::storage::conformance::{self, Medium};
-use quorate::internals::storage::{Engine, Error, FaultPoint, MemoryEngine, Order, Scan, Section, SledConfig, Write};
+use quorate::internals::storage::{Engine, Error, Order, Scan, Section, SledConfig, Write};
 use tempfile::TempDir;
+
+use crate::storage::conformance::{self, Medium};
+use crate::storage::{FaultPoint, MemoryEngine};
 
 /// A temporary directory, and the sled configuration with which it is opened.
 struct Directory(TempDir, SledConfig);

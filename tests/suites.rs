@@ -17,6 +17,9 @@ mod http;
 mod ports;
 #[path = "../src/test_support/scale.rs"]
 mod scale;
+#[path = "support/storage.rs"]
+#[allow(dead_code, reason = "the unit tests use the rest")]
+mod storage;
 mod support;
 
 mod backup_stores;

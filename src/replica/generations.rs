@@ -27,8 +27,8 @@ use crate::host;
 use crate::replica::integrity::Integrity;
 use crate::state::StateMachine;
 use crate::storage::{
-    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, MemoryEngine, MemoryEngines, Order, Scan,
-    SharedCache, SledConfig, ValueOwner, Values,
+    self, Batch, Engine, LinkedFile, Location, LogChunk, LoggedValue, Order, Scan, SharedCache, SimulatedEngines,
+    SledConfig, ValueOwner, Values,
 };
 
 /// The shares of the engine's memory for its cache and for freshly written pages, in percent. The rest is for the index
@@ -55,7 +55,7 @@ pub enum Engines {
     #[default]
     Sled,
     /// Memory, in a simulation. The directories hold at most value files.
-    Memory(MemoryEngines),
+    Memory(Arc<dyn SimulatedEngines>),
 }
 
 /// The directory of generations.
@@ -239,7 +239,7 @@ impl Generations {
 
     /// An empty state without files, for a node that has no disk space for its own.
     pub(super) fn placeholder(&self) -> Arc<Generation> {
-        self.generation(PLACEHOLDER, true, Box::new(MemoryEngine::new()))
+        self.generation(PLACEHOLDER, true, Box::new(NoRows))
     }
 
     fn generation(&self, number: u64, is_new: bool, engine: Box<dyn Engine>) -> Arc<Generation> {
@@ -267,7 +267,7 @@ impl Generations {
             Engines::Memory(engines) => {
                 std::fs::create_dir_all(path).map_err(|source| self.error("create", source))?;
                 if host::simulated_disk().is_none() {
-                    return Ok(Box::new(engines.open(path)));
+                    return Ok(engines.open(path));
                 }
                 Ok(Box::new(storage::PagedEngine::simulated(
                     engines.open(path),
@@ -317,6 +317,31 @@ impl Generations {
 
     fn error(&self, action: &str, source: io::Error) -> storage::Error {
         storage::Error::Io { action: format!("{action} {}", self.dir.display()), source }
+    }
+}
+
+/// The engine of a placeholder. No entry is applied to that state, so it has nothing to keep.
+struct NoRows;
+
+impl Engine for NoRows {
+    fn get(&self, _: &[u8]) -> Result<Option<Bytes>, storage::Error> {
+        Ok(None)
+    }
+
+    fn scan(&self, _: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
+        Ok(Vec::new())
+    }
+
+    fn commit(&self, _: Batch) -> Result<(), storage::Error> {
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<(), storage::Error> {
+        Ok(())
+    }
+
+    fn size_on_disk(&self) -> Result<u64, storage::Error> {
+        Ok(0)
     }
 }
 

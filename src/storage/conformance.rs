@@ -1,10 +1,6 @@
-//! A conformance test suite for any [`Engine`].
+//! A conformance test suite for any [`Engine`]. `tests/support/storage.rs` includes this file too.
 //!
-//! [`check`] runs the whole suite, and each part can be called alone. Failures panic with the expected and the actual
-//! value. The suite is part of the library, so that external engines can use it. It does not cover crashes or random
-//! histories.
-
-pub mod values;
+//! Failures panic with the expected and the actual value. The suite does not cover crashes or random histories.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,10 +8,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 
-use super::engine::{BATCH_OPERATIONS_MAX, Engine, Error, Order, Scan, Write};
+use super::{BATCH_OPERATIONS_MAX, Engine, Error, Location, Order, Scan, ValueOwner, Values, Write};
 
 /// Storage on which an engine can be opened repeatedly.
-pub trait Medium {
+pub(crate) trait Medium {
     /// Opens the engine on this medium's data, which is empty the first time. Never called while another engine is
     /// open.
     ///
@@ -35,7 +31,7 @@ const PINNED_PAGE: usize = 37;
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn check<M: Medium>(fresh: impl Fn() -> M) {
+pub(crate) fn check<M: Medium>(fresh: impl Fn() -> M) {
     keys_are_put_overwritten_and_deleted(&fresh());
     the_last_write_of_a_key_in_a_batch_wins(&fresh());
     scans_honour_bounds_order_and_limit(&fresh());
@@ -46,8 +42,8 @@ pub fn check<M: Medium>(fresh: impl Fn() -> M) {
     an_oversized_batch_is_refused(&fresh());
     a_scan_at_a_pinned_revision_is_exact(&fresh());
     stable_keys_are_seen_while_others_come_and_go(&fresh());
-    values::long_values_come_back_to_their_owner(&fresh());
-    values::files_of_values_are_listed_and_removed(&fresh());
+    long_values_come_back_to_their_owner(&fresh());
+    files_of_values_are_listed_and_removed(&fresh());
 }
 
 fn open<M: Medium>(medium: &M) -> Box<dyn Engine> {
@@ -78,7 +74,7 @@ fn keys_of(pairs: Vec<(Bytes, Bytes)>) -> Vec<String> {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn keys_are_put_overwritten_and_deleted<M: Medium>(medium: &M) {
+fn keys_are_put_overwritten_and_deleted<M: Medium>(medium: &M) {
     let engine = open(medium);
     assert_eq!(engine.get(b"a").expect("get"), None);
     engine.commit(vec![put("a", "1"), put("b", "2")]).expect("commit");
@@ -96,7 +92,7 @@ pub fn keys_are_put_overwritten_and_deleted<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn the_last_write_of_a_key_in_a_batch_wins<M: Medium>(medium: &M) {
+fn the_last_write_of_a_key_in_a_batch_wins<M: Medium>(medium: &M) {
     let engine = open(medium);
     engine
         .commit(vec![put("a", "1"), delete("a"), put("b", "1"), put("b", "2"), delete("c"), put("c", "3")])
@@ -111,7 +107,7 @@ pub fn the_last_write_of_a_key_in_a_batch_wins<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn scans_honour_bounds_order_and_limit<M: Medium>(medium: &M) {
+fn scans_honour_bounds_order_and_limit<M: Medium>(medium: &M) {
     const KEYS: u32 = 700;
     let engine = open(medium);
     let model: BTreeMap<Bytes, Bytes> =
@@ -162,7 +158,7 @@ fn is_inside(key: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn scans_stop_behind_the_pair_that_passes_the_bytes<M: Medium>(medium: &M) {
+fn scans_stop_behind_the_pair_that_passes_the_bytes<M: Medium>(medium: &M) {
     let engine = open(medium);
     // Each pair takes ten bytes.
     engine.commit(["a", "b", "c", "d"].map(|name| put(name, "123456789")).to_vec()).expect("commit");
@@ -178,7 +174,7 @@ pub fn scans_stop_behind_the_pair_that_passes_the_bytes<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn a_closed_engine_reopens_with_every_batch<M: Medium>(medium: &M) {
+fn a_closed_engine_reopens_with_every_batch<M: Medium>(medium: &M) {
     let mut expected = Vec::new();
     for opening in 0..3 {
         let engine = open(medium);
@@ -202,7 +198,7 @@ pub fn a_closed_engine_reopens_with_every_batch<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn emptied_ranges_stay_empty_and_can_be_filled_again<M: Medium>(medium: &M) {
+fn emptied_ranges_stay_empty_and_can_be_filled_again<M: Medium>(medium: &M) {
     const KEYS: usize = 3_000;
     let names: Vec<String> = (0..KEYS).map(|number| format!("n{number:05}")).collect();
     for round in 0..3 {
@@ -232,7 +228,7 @@ pub fn emptied_ranges_stay_empty_and_can_be_filled_again<M: Medium>(medium: &M) 
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn large_values_come_back_whole<M: Medium>(medium: &M) {
+fn large_values_come_back_whole<M: Medium>(medium: &M) {
     let value_of = |length: usize| Bytes::from((0..length).map(|at| (at * 31 % 251) as u8).collect::<Vec<_>>());
     let lengths = [0, 1, 22, 255, 256, 65_535, 65_536, 1 << 20, 4 << 20];
     let engine = open(medium);
@@ -251,7 +247,7 @@ pub fn large_values_come_back_whole<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn an_oversized_batch_is_refused<M: Medium>(medium: &M) {
+fn an_oversized_batch_is_refused<M: Medium>(medium: &M) {
     let engine = open(medium);
     let batch_of = |size: usize| (0..size).map(|number| put(&format!("{number:04}"), "x")).collect::<Vec<_>>();
     let refused = engine.commit(batch_of(BATCH_OPERATIONS_MAX + 1));
@@ -302,7 +298,7 @@ fn paged(engine: &dyn Engine, order: Order) -> Vec<(u64, u64)> {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
+fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
     let engine = open(medium);
     let complete = AtomicU64::new(0);
     let done = AtomicBool::new(false);
@@ -347,7 +343,7 @@ pub fn a_scan_at_a_pinned_revision_is_exact<M: Medium>(medium: &M) {
 ///
 /// # Panics
 /// If the engine breaks the contract.
-pub fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
+fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
     const STABLE: u64 = 40;
     const BETWEEN: u64 = 400;
     let engine = open(medium);
@@ -394,4 +390,99 @@ pub fn stable_keys_are_seen_while_others_come_and_go<M: Medium>(medium: &M) {
         }
     });
     assert_eq!(paged(&*engine, Order::Ascending).len() as u64, STABLE, "an emptied range kept a key");
+}
+
+fn owner(number: usize) -> ValueOwner {
+    let mut owner = ValueOwner::default();
+    owner[4..].copy_from_slice(&(number as u64).to_be_bytes());
+    owner
+}
+
+/// A test value of `len` bytes whose content depends on `number` throughout.
+fn value(number: usize, len: usize) -> Bytes {
+    (0..len).map(|at| (at * 31 + at / 256 + number * 7) as u8).collect()
+}
+
+fn append(values: &dyn Values, numbers: std::ops::Range<usize>, len: usize) -> Vec<(usize, usize, Location)> {
+    let batch: Vec<(ValueOwner, Bytes)> = numbers.clone().map(|number| (owner(number), value(number, len))).collect();
+    let locations = values.append(&batch).expect("append");
+    assert_eq!(locations.len(), batch.len());
+    assert!(
+        locations.iter().all(|at| (at.len - values.overhead_bytes()) as usize == len),
+        "quotas rely on this length"
+    );
+    numbers.zip(locations).map(|(number, at)| (number, len, at)).collect()
+}
+
+fn check_all(values: &dyn Values, written: &[(usize, usize, Location)]) {
+    for (number, len, at) in written {
+        let found = values.read(&owner(*number), *at).expect("read");
+        assert!(found.as_ref() == Some(&value(*number, *len)), "value {number} of {len} bytes at {at:?}");
+    }
+}
+
+/// Values of any length can be read back, at once and after reopening, but only with the right owner and location.
+///
+/// # Panics
+/// If the engine breaks the contract.
+fn long_values_come_back_to_their_owner<M: Medium>(medium: &M) {
+    let mut written = Vec::new();
+    for opening in 0..3 {
+        let engine = open(medium);
+        let Some(values) = engine.values() else { return };
+        check_all(values, &written);
+        // The first batch has more values than one system call writes.
+        for (len, count) in [(1, 1_300), (0, 2), (4_097, 40), (1 << 20, 3)] {
+            let first = opening * 10_000 + written.len();
+            written.extend(append(values, first..first + count, len));
+        }
+        check_all(values, &written);
+        engine.flush().expect("flush");
+        let (number, _, at) = written[opening];
+        for (asked, at) in [
+            (owner(number + 1), at),
+            (owner(number), Location { offset: at.offset + 1, ..at }),
+            (owner(number), Location { len: at.len + 1, ..at }),
+            (owner(number), Location { offset: 1 << 40, ..at }),
+        ] {
+            let refused = values.read(&asked, at);
+            assert!(matches!(refused, Err(Error::Damaged(_))), "{asked:?} at {at:?}: {refused:?}");
+        }
+    }
+}
+
+/// A file lists its values in order and in pages. A listed file gets no further values, and a removed one is gone.
+///
+/// # Panics
+/// If the engine breaks the contract.
+fn files_of_values_are_listed_and_removed<M: Medium>(medium: &M) {
+    let engine = open(medium);
+    let Some(values) = engine.values() else { return };
+    assert!(values.files().expect("files").is_empty());
+    let mut written = append(values, 0..50, 100);
+    let file = written[0].2.file;
+    written.retain(|(.., at)| at.file == file);
+    let mut listed = Vec::new();
+    let mut from = 0;
+    loop {
+        let page = values.list(file, from, 3).expect("list");
+        assert!(page.len() <= 3);
+        let Some((_, last)) = page.last() else { break };
+        from = last.end();
+        listed.extend(page);
+    }
+    let expected: Vec<_> = written.iter().map(|(number, _, at)| (owner(*number), *at)).collect();
+    assert_eq!(listed, expected);
+    assert_eq!(values.files().expect("files")[&file], from, "the length is where the last value ends");
+    let later = append(values, 50..60, 100);
+    assert!(later.iter().all(|(.., at)| at.file > file), "a file that was listed has grown");
+    values.remove(file).expect("remove");
+    values.remove(file).expect("removing a missing file succeeds");
+    assert_eq!(values.read(&owner(0), written[0].2).expect("read"), None);
+    assert!(values.list(file, 0, 9).expect("list").is_empty());
+    assert!(!values.files().expect("files").contains_key(&file));
+    check_all(values, &later);
+    // The file that is being appended to can be removed too.
+    values.remove(later[9].2.file).expect("remove");
+    check_all(values, &append(values, 60..70, 100));
 }

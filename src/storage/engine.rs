@@ -1,6 +1,8 @@
 //! The [`Engine`] trait, and the types of its arguments and errors.
 
+use std::fmt;
 use std::ops::Bound;
+use std::path::Path;
 
 use bytes::Bytes;
 use rustix::io::Errno;
@@ -201,8 +203,20 @@ pub trait Engine: Send + Sync {
     }
 }
 
+/// The engines that replace the disk in a simulation, by the paths of their directories.
+pub trait SimulatedEngines: fmt::Debug + Send + Sync {
+    /// The engine at a path; an empty one if there is none.
+    fn open(&self, path: &Path) -> Box<dyn Engine>;
+
+    /// Removes the engine at a path.
+    fn remove(&self, path: &Path);
+
+    /// Moves an engine to another path.
+    fn rename(&self, from: &Path, to: &Path);
+}
+
 /// Refuses a batch that is over the limit; every engine calls it first.
-pub(super) fn check_batch(batch: &Batch) -> Result<(), Error> {
+pub fn check_batch(batch: &Batch) -> Result<(), Error> {
     if batch.len() > BATCH_OPERATIONS_MAX {
         return Err(Error::BatchTooLarge { operations: batch.len() });
     }
@@ -210,7 +224,7 @@ pub(super) fn check_batch(batch: &Batch) -> Result<(), Error> {
 }
 
 /// Whether no key can be within the bounds. That includes reversed bounds, on which `BTreeMap` panics.
-pub(super) fn is_empty_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
+pub fn is_empty_range(start: Bound<&[u8]>, end: Bound<&[u8]>) -> bool {
     match (start, end) {
         (Bound::Unbounded, _) | (_, Bound::Unbounded) => false,
         (Bound::Included(start), Bound::Included(end)) => start > end,

@@ -3,6 +3,8 @@
 //! It keeps a visible and a durable state. [`MemoryEngine::crash`] reverts to the durable state, plus as many whole
 //! unflushed batches as the caller chooses, in commit order. A chosen commit, flush or read can be made to fail. Clones
 //! share one state, so a test can keep one as the disk across restarts.
+//!
+//! Only tests have it. `tests/support/storage.rs` includes this file too, so it imports only from its parent.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,17 +16,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-use super::engine::{self, Batch, Engine, Error, Order, Scan, Write};
-use super::value_files::write_value_file;
-use super::values::{Location, PREAMBLE_BYTES, ValueOwner, Values};
-use crate::encryption;
+use super::{
+    Batch, Engine, Error, Location, Order, PREAMBLE_BYTES, Scan, SimulatedEngines, ValueOwner, Values, Write,
+    check_batch, encryption, is_empty_range, write_value_file,
+};
 
-/// A value file of this size takes no more values. Tests use many small files.
-const FILE_BYTES: u64 = if cfg!(test) { 500 } else { 64 * 1024 };
+const IS_UNIT_TEST: bool = matches!(env!("CARGO_CRATE_NAME").as_bytes(), b"quorate");
+
+/// A value file of this size takes no more values. Unit tests use many small files.
+const FILE_BYTES: u64 = if IS_UNIT_TEST { 500 } else { 64 * 1024 };
 
 /// A call that can be made to fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FaultPoint {
+pub(crate) enum FaultPoint {
     /// [`Engine::get`], [`Engine::scan`] and reads of [`Values`], counted together. A failed read leaves the engine
     /// usable.
     Read,
@@ -94,7 +98,6 @@ struct LongValues {
     current: u64,
     /// The values appended since the last flush, each with the number of unflushed batches before it.
     unflushed: Vec<(usize, Location)>,
-    #[cfg(test)]
     read_ahead: usize,
 }
 
@@ -123,37 +126,33 @@ fn location(file: u64, offset: u64, value: &Bytes) -> Location {
 
 /// An engine in memory with a model of durability. Clones share one state.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryEngine {
+pub(crate) struct MemoryEngine {
     state: Arc<RwLock<EngineState>>,
 }
 
 impl MemoryEngine {
-    #[cfg(test)]
     pub(crate) fn values_read_ahead(&self) -> usize {
         self.state.read().values.read_ahead
     }
 
     /// An empty engine.
-    #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// The number of batches that a crash may lose.
-    #[must_use]
-    pub fn unflushed(&self) -> usize {
+    pub(crate) fn unflushed(&self) -> usize {
         self.state.read().unflushed.len()
     }
 
     /// How many rows were looked up or returned by scans so far: a measure of work that does not depend on time.
-    #[must_use]
-    pub fn rows_read(&self) -> u64 {
+    pub(crate) fn rows_read(&self) -> u64 {
         self.state.read().rows_read.load(Ordering::Relaxed)
     }
 
     /// Simulates a power cut. Keeps the last flushed state and up to `keep` later batches, because batches become
     /// durable whole and in order. Clears injected faults and a failure. Returns how many unflushed batches survived.
-    pub fn crash(&self, keep: usize) -> usize {
+    pub(crate) fn crash(&self, keep: usize) -> usize {
         let mut state = self.state.write();
         let mut unflushed = std::mem::take(&mut state.unflushed);
         unflushed.truncate(keep);
@@ -168,7 +167,7 @@ impl MemoryEngine {
 
     /// Makes the `nth` call from now at `point` fail; 0 and 1 are both the next. Replaces an earlier fault at this
     /// point.
-    pub fn fail(&self, point: FaultPoint, nth: u64) {
+    pub(crate) fn fail(&self, point: FaultPoint, nth: u64) {
         *self.state.write().faults.slot(point) = Some(nth);
     }
 
@@ -188,32 +187,29 @@ impl MemoryEngine {
 
 /// In-memory engines by path, which replace the disk in a simulation. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryEngines(Arc<Mutex<BTreeMap<PathBuf, MemoryEngine>>>);
+pub(crate) struct MemoryEngines(Arc<Mutex<BTreeMap<PathBuf, MemoryEngine>>>);
 
 impl MemoryEngines {
-    /// The engine at a path; an empty one if there is none.
-    #[must_use]
-    pub fn open(&self, path: &Path) -> MemoryEngine {
-        self.0.lock().entry(path.to_owned()).or_default().clone()
+    /// All engines, sorted by path.
+    pub(crate) fn all(&self) -> Vec<MemoryEngine> {
+        self.0.lock().values().cloned().collect()
+    }
+}
+
+impl SimulatedEngines for MemoryEngines {
+    fn open(&self, path: &Path) -> Box<dyn Engine> {
+        Box::new(self.0.lock().entry(path.to_owned()).or_default().clone())
     }
 
-    /// Removes the engine at a path.
-    pub fn remove(&self, path: &Path) {
+    fn remove(&self, path: &Path) {
         self.0.lock().remove(path);
     }
 
-    /// Moves an engine to another path.
-    pub(crate) fn rename(&self, from: &Path, to: &Path) {
+    fn rename(&self, from: &Path, to: &Path) {
         let mut engines = self.0.lock();
         if let Some(engine) = engines.remove(from) {
             engines.insert(to.to_owned(), engine);
         }
-    }
-
-    /// All engines, sorted by path.
-    #[must_use]
-    pub fn all(&self) -> Vec<MemoryEngine> {
-        self.0.lock().values().cloned().collect()
     }
 }
 
@@ -292,7 +288,7 @@ impl Engine for MemoryEngine {
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
         self.count_read()?;
-        if engine::is_empty_range(scan.start, scan.end) {
+        if is_empty_range(scan.start, scan.end) {
             return Ok(Vec::new());
         }
         let state = self.state.read();
@@ -306,7 +302,7 @@ impl Engine for MemoryEngine {
     }
 
     fn commit(&self, batch: Batch) -> Result<(), Error> {
-        engine::check_batch(&batch)?;
+        check_batch(&batch)?;
         let mut state = self.state.write();
         state.count_write(FaultPoint::Commit, "commit")?;
         apply(&mut state.visible, batch.clone());
@@ -362,10 +358,9 @@ impl Values for MemoryEngine {
         found.map(|(_, value)| Some(value.clone())).ok_or_else(|| Error::Damaged(format!("no value at {at:?}")))
     }
 
-    #[cfg(test)]
     fn read_ahead(&self, _: Location) -> bool {
         self.state.write().values.read_ahead += 1;
-        true
+        IS_UNIT_TEST
     }
 
     /// Writes a copy, because there is no file to link. An encrypted directory must not get the plaintext.

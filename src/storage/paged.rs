@@ -35,7 +35,6 @@ use self::reader::PageReader;
 use self::writer::PageWriter;
 use super::encrypted_values::EncryptedValues;
 use super::engine::{self, Batch, Engine, Error, Scan};
-use super::memory::MemoryEngine;
 use super::sled::{SledConfig, SledStore};
 use super::spill::Spill;
 use super::value_files::ValueFiles;
@@ -75,7 +74,7 @@ impl PagedEngine {
 
     /// For a simulation: `memory` stands in for sled, and the value files are in the directory.
     pub(crate) fn simulated(
-        memory: MemoryEngine,
+        memory: Box<dyn Engine>,
         path: &Path,
         config: &SledConfig,
         cache: SharedCache,

@@ -27,7 +27,7 @@ use parking_lot::{Mutex, RwLock};
 use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::shared::SharedValues;
-pub(super) use self::shared::write_value_file;
+pub use self::shared::write_value_file;
 pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};

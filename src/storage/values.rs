@@ -19,7 +19,7 @@ use super::engine::Error;
 pub(super) const HEAD_BYTES: u64 = 24;
 
 /// The length of a value file's header, in bytes.
-pub(super) const PREAMBLE_BYTES: u64 = 8;
+pub const PREAMBLE_BYTES: u64 = 8;
 
 /// The shortest value that may be linked in the log instead of copied. Part of the stored format.
 pub const LINKED_BYTES_MIN: usize = 2048;

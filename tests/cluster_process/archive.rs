@@ -19,13 +19,13 @@ use quorate::internals::backup::segment::{SegmentReader, StateMark};
 use quorate::internals::backup::target;
 use quorate::internals::state::snapshot::SnapshotReader;
 use quorate::internals::state::{LogContent, StateConfig, StateMachine, load};
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LogPosition};
 use quorate::wire::{AlarmsReply, BackupInfo, OutcomeKind, Problem};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster_process::load::{Load, Outcomes};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::storage::MemoryEngine;
 
 /// The name of the backup target in all tests.
 const MAIN: &str = "main";

@@ -18,7 +18,6 @@ use quorate::internals::clock;
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::snapshot::{SnapshotMeta, SnapshotReader, inspect};
 use quorate::internals::state::{Batch, LogContent, LogEntry, StateConfig, StateMachine, Txn, TxnOp, load};
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, WallTime};
 use quorate::wire::NodeRole;
 use serde_json::Value;
@@ -27,6 +26,7 @@ use tokio::time::{Instant, sleep};
 use crate::cluster_process::crashes::WRITERS;
 use crate::cluster_process::load::{Load, Outcomes};
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, http};
+use crate::storage::MemoryEngine;
 
 /// The number of entries after the snapshot. Each has two writes.
 pub(crate) const ENTRIES: u64 = 30;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::internals::node::{Node, ReplicaState};
 use quorate::internals::state::{Compare, CompareOperator, CompareTarget, Principal, Txn, TxnOp};
-use quorate::internals::storage::{Engine as _, MemoryEngine, Order, Scan, Write};
+use quorate::internals::storage::{Engine as _, Order, Scan, Write};
 use quorate::types::{Key, LeaseId};
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -24,6 +24,7 @@ use crate::sim::network::MachineIndex;
 use crate::sim::plan::{Action, Fault, Plan, archiving, random_for};
 use crate::sim::world::World;
 use crate::sim::{run_through, staged};
+use crate::storage::MemoryEngine;
 
 const RIGHT: &str = "the right value";
 const WRONG: &str = "the wrong value";

@@ -25,7 +25,6 @@ use quorate::internals::host::SimulatedHost;
 use quorate::internals::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
 use quorate::internals::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
 use quorate::internals::state::{self, StateConfig, StateMachine};
-use quorate::internals::storage::{FaultPoint, MemoryEngines};
 use quorate::internals::telemetry::Metrics;
 use quorate::internals::transport::PeerHandler;
 use quorate::internals::{api, harness};
@@ -46,6 +45,7 @@ use crate::sim::script::Script;
 use crate::sim::serving::{self, paused_runtime};
 use crate::sim::store::Store;
 use crate::sim::syncs::{self, Outside};
+use crate::storage::{FaultPoint, MemoryEngines};
 
 /// The initial time of all wall clocks, in milliseconds: a day in 2026.
 pub(crate) const WALL_BEGIN: u64 = 1_780_000_000_000;
@@ -299,7 +299,7 @@ impl Machine {
             engine_cache_bytes: 1024 * 1024,
             snapshot_log_bytes: settings.snapshot_log_bytes,
             catchup_bytes_per_second: 50 * 1024 * 1024,
-            engines: Engines::Memory(self.engines.clone()),
+            engines: Engines::Memory(Arc::new(self.engines.clone())),
         };
         let stores = StoreProvider::Given(self.store.line(self.place));
         let places = settings.archive.iter().map(backup_target).collect();

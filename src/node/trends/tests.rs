@@ -92,7 +92,7 @@ impl Cluster {
                 policy: MemberPolicy::default(),
                 raft: RaftConfig {
                     log,
-                    engines: Engines::Memory(MemoryEngines::default()),
+                    engines: Engines::Memory(Arc::new(MemoryEngines::default())),
                     ..RaftConfig::small(&data_dir)
                 },
                 archive: ArchiveConfig::default(),

@@ -164,7 +164,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let config = SledConfig::default();
         let cache = SharedCache::new(&config);
-        let engine = PagedEngine::simulated(MemoryEngine::new(), directory.path(), &config, cache).unwrap();
+        let engine = PagedEngine::simulated(Box::new(MemoryEngine::new()), directory.path(), &config, cache).unwrap();
         let wait_for_space = |_| Some(usable * FREE_SPACE_DIVISOR);
         let mut budget = DiskBudget::new(&engine, 16 * 1024, &wait_for_space);
         let mut unflushed = vec![0];

@@ -9,8 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::index::PageMeta;
 use crate::encryption::Keyring;
-use crate::storage::engine::{Engine as _, Error, Write};
-use crate::storage::memory::MemoryEngine;
+use crate::storage::engine::{Engine, Error, Write};
 use crate::storage::sled::{DirectReader, SledStore};
 
 /// sled's smallest fan-out. A leaf splits at this many entries, so ascending keys leave one entry in each leaf.
@@ -41,7 +40,7 @@ impl PieceKey {
 pub(super) enum PieceMedium {
     Sled(Box<SledStore<LEAF_FANOUT>>),
     /// Stands in for sled in a simulation. A crash must keep none of its unflushed batches.
-    Memory(MemoryEngine),
+    Memory(Box<dyn Engine>),
 }
 
 /// The entries of one store, and its keyring if it is encrypted.

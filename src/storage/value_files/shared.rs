@@ -42,10 +42,7 @@ pub(super) fn link(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Writes a value file for an engine that has its values in memory.
-pub(in crate::storage) fn write_value_file<'a>(
-    path: &Path,
-    values: impl Iterator<Item = &'a (ValueOwner, Bytes)>,
-) -> io::Result<()> {
+pub fn write_value_file<'a>(path: &Path, values: impl Iterator<Item = &'a (ValueOwner, Bytes)>) -> io::Result<()> {
     let mut file = PREAMBLE.to_vec();
     for (owner, value) in values {
         file.extend_from_slice(&head(owner, value.len() as u32, value));

@@ -6,10 +6,10 @@ use quorate::internals::clock;
 use quorate::internals::node::{Consistency, ReadOptions};
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{Key, KeyRange, LeaseId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
 
 use super::*;
+use crate::storage::MemoryEngine;
 use crate::support::PATIENCE;
 
 /// More than a transaction over HTTP may return.

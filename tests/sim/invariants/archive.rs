@@ -22,7 +22,6 @@ use quorate::internals::backup::stage::Stage;
 use quorate::internals::backup::transfer::fetch;
 use quorate::internals::raft::types::Payload;
 use quorate::internals::state::{LogContent, LogEntry, StateConfig};
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{ClusterId, LogIndex, LogPosition};
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -32,6 +31,7 @@ use super::committed_log::CommittedLog;
 use super::reference::{Reference, Summary};
 use super::{Violation, successors};
 use crate::sim::store::Store;
+use crate::storage::MemoryEngine;
 
 const NAME: &str = "the archive is the log";
 

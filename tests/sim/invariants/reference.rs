@@ -15,12 +15,12 @@ use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::{
     Level, Mirrors, Quotas, Reply, RequestId, StateConfig, StateMachine, StateView, TxnReply, VersionedRecord,
 };
-use quorate::internals::storage::MemoryEngine;
 use quorate::types::{LeaseId, LogPosition, Revision};
 
 use super::Violation;
 use super::committed_log::CommittedLog;
 use super::quotas::QuotaEvents;
+use crate::storage::MemoryEngine;
 
 /// A write in the committed log.
 pub(crate) struct Applied {

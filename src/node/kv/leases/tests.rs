@@ -116,7 +116,11 @@ async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_thei
         origin: Origin::FirstMembers([("a".into(), "a".into())].into_iter().collect()),
         rejoins: false,
         policy: MemberPolicy::default(),
-        raft: RaftConfig { log, engines: Engines::Memory(MemoryEngines::default()), ..RaftConfig::small(dir.path()) },
+        raft: RaftConfig {
+            log,
+            engines: Engines::Memory(Arc::new(MemoryEngines::default())),
+            ..RaftConfig::small(dir.path())
+        },
         archive: ArchiveConfig::default(),
         data_dir: dir.path().to_owned(),
     };

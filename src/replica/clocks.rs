@@ -65,7 +65,6 @@ impl Clocks {
     }
 
     /// The timestamp for a command that is proposed now.
-    #[must_use]
     pub fn stamp(&self) -> WallTime {
         self.stamp_of(clock::wall())
     }
@@ -77,7 +76,6 @@ impl Clocks {
     }
 
     /// The offset of this node's clock from the other known clocks; `None` if it is within the tolerance.
-    #[must_use]
     pub fn own_error(&self) -> Option<ClockError> {
         self.error_of(clock::wall())
     }

@@ -32,7 +32,6 @@ impl Fatal {
     }
 
     /// The reason of the first fatal failure, if there was one.
-    #[must_use]
     pub fn reason(&self) -> Option<String> {
         self.0.borrow().clone()
     }

@@ -186,19 +186,16 @@ impl SnapshotHandle {
 
     /// The file's path. A large store's file needs the folder of value files beside it. `Node::snapshot` returns a file
     /// that can be copied alone.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.0.path
     }
 
     /// The snapshot's metadata.
-    #[must_use]
     pub fn meta(&self) -> &snapshot::SnapshotMeta {
         &self.0.meta
     }
 
     /// The file's size in bytes.
-    #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.0.file_bytes
     }
@@ -385,7 +382,6 @@ impl SnapshotStore {
     }
 
     /// The directory.
-    #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
@@ -396,13 +392,11 @@ impl SnapshotStore {
     }
 
     /// The newest snapshot that is not known to be corrupt.
-    #[must_use]
     pub fn newest(&self) -> Option<SnapshotHandle> {
         self.files.lock().iter().find(|file| !file.is_corrupt()).cloned()
     }
 
     /// All snapshots that are not known to be corrupt, newest first.
-    #[must_use]
     pub fn all(&self) -> Vec<SnapshotHandle> {
         self.files.lock().iter().filter(|file| !file.is_corrupt()).cloned().collect()
     }
@@ -427,7 +421,6 @@ impl SnapshotStore {
     }
 
     /// The total size of the snapshot files, and of the value files that only they keep, in bytes.
-    #[must_use]
     pub fn size_on_disk(&self) -> u64 {
         self.files.lock().iter().map(SnapshotHandle::file_bytes).sum::<u64>() + self.retained_value_bytes()
     }

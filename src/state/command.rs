@@ -42,7 +42,6 @@ pub struct Command {
 
 impl Command {
     /// An anonymous command without an idempotency key.
-    #[must_use]
     pub fn new(proposed_at: WallTime, operation: Operation) -> Self {
         Self { proposed_at, principal: Principal::Anonymous, request: None, operation }
     }
@@ -273,7 +272,6 @@ pub struct Span {
 
 impl Span {
     /// Whether the range contains a revision.
-    #[must_use]
     pub fn contains(self, revision: Revision) -> bool {
         revision >= self.min && (self.max == Revision::ZERO || revision <= self.max)
     }

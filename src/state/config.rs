@@ -20,7 +20,6 @@ pub struct StateConfig {
 
 impl StateConfig {
     /// A configuration with the given sizes of the overlay and the cache.
-    #[must_use]
     pub fn new(overlay_bytes: usize, cache_bytes: usize) -> Self {
         Self { overlay_bytes_soft: overlay_bytes / CHECKPOINT_DIVISOR, overlay_bytes_hard: overlay_bytes, cache_bytes }
     }

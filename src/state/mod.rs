@@ -47,7 +47,7 @@ pub(crate) use disk::backlog::WriteBacklog;
 pub use disk::checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use disk::compaction::CompactionReport;
 pub(crate) use disk::disk_budget::{HasSpace, free_to_skip_flush, require_space, usable_space};
-pub use disk::load::{LoadError, fill, load};
+pub use disk::load::{LoadError, load};
 pub(crate) use disk::load::{fill_from, fill_linking};
 pub(crate) use disk::long_values::GarbageLimits;
 pub(crate) use disk::long_values::repair::{ValueCopy, WantedValue, WantedValues};

@@ -90,7 +90,6 @@ impl Error {
 
     /// Whether the machine lacks file descriptors, memory, disk space or permissions. Such an error says nothing about
     /// the data, so nothing needs repair.
-    #[must_use]
     pub fn is_resource_error(&self) -> bool {
         let Self::Io { source, .. } = self else { return false };
         source.raw_os_error().is_some_and(|code| RESOURCE_ERRORS.iter().any(|errno| errno.raw_os_error() == code))

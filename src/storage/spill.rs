@@ -130,7 +130,6 @@ impl fmt::Debug for Spill {
 
 impl Spill {
     /// A cache of at most `bytes` on the disk of `folder`; `None` if that is too small.
-    #[must_use]
     pub fn new(folder: &Path, bytes: u64) -> Option<Self> {
         let capacity = bytes.min(CAPACITY_MAX) / BLOCK_BYTES as u64 * BLOCK_BYTES as u64;
         let folder = folder.to_owned();
@@ -140,7 +139,6 @@ impl Spill {
     }
 
     /// The value of a key, if it is still there. May block on the disk.
-    #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Bytes> {
         let mut ring = self.ring.lock();
         let slot = Slot(*ring.find(xxh3_64(key))?);

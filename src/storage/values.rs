@@ -46,13 +46,11 @@ pub struct Location {
 
 impl Location {
     /// The bytes that the value and its header take in the file.
-    #[must_use]
     pub fn stored_bytes(&self) -> u64 {
         HEAD_BYTES + u64::from(self.len)
     }
 
     /// Where the next value in the file begins.
-    #[must_use]
     pub fn end(&self) -> u64 {
         self.offset.saturating_add(self.stored_bytes())
     }

@@ -54,7 +54,6 @@ impl Subject {
 
 /// How a caller was authenticated. Variants are only added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Credential {
     /// A token of this cluster. Valid until it expires or is revoked.
     Token {
@@ -90,7 +89,6 @@ impl Credential {
     /// The credential of a password that was verified against `stored_hash`.
     ///
     /// Every stored hash has a salt of its own, so the generation changes even if the same password is set again.
-    #[must_use]
     pub fn password(stored_hash: &str) -> Self {
         let digest = Sha256::digest(stored_hash);
         Self::Password { generation: digest[..16].iter().fold(0, |sum, byte| (sum << 8) | u128::from(*byte)) }
@@ -99,13 +97,11 @@ impl Credential {
 
 impl Principal {
     /// A user who presented `credential`.
-    #[must_use]
     pub fn authenticated(user: impl Into<String>, credential: Credential) -> Self {
         Self::Caller(Box::new(AuthenticatedCaller { user: Subject::User(user.into()), credential }))
     }
 
     /// A client that presented the setup secret.
-    #[must_use]
     pub fn setup() -> Self {
         Self::Caller(Box::new(AuthenticatedCaller { user: Subject::Nobody, credential: Credential::SetupSecret }))
     }
@@ -135,7 +131,6 @@ impl Principal {
     }
 
     /// The name of the user, if the caller is one.
-    #[must_use]
     pub fn user(&self) -> Option<&str> {
         match self {
             Self::Anonymous | Self::System => None,
@@ -145,7 +140,6 @@ impl Principal {
     }
 
     /// The credential, if the principal carries one.
-    #[must_use]
     pub fn credential(&self) -> Option<&Credential> {
         if let Self::Caller(identity) = self { Some(&identity.credential) } else { None }
     }

@@ -43,7 +43,6 @@ impl Permission {
     pub const ALL: [Self; 5] = [Self::Read, Self::Write, Self::Watch, Self::Lock, Self::Admin];
 
     /// The name in the API and in messages.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -84,7 +83,6 @@ pub struct Grant {
 
 impl Grant {
     /// Parses `permission:prefix`, as in `read:config/`. Without a prefix it applies to all keys.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, prefix) = text.split_once(':')?;
         let right = Permission::ALL.into_iter().find(|right| right.name() == name)?;
@@ -92,7 +90,6 @@ impl Grant {
     }
 
     /// Whether an access that needs this permission on `keys` may touch a key of this grant.
-    #[must_use]
     pub fn meets(&self, right: Permission, keys: KeySpan<'_>) -> bool {
         let prefix = &self.prefix[..];
         let start = keys.start;
@@ -148,19 +145,16 @@ impl<'a> KeySpan<'a> {
     pub const ALL: Self = Self { start: b"", end: End::Open };
 
     /// One key.
-    #[must_use]
     pub const fn one(key: &'a [u8]) -> Self {
         Self { start: key, end: End::Single }
     }
 
     /// The key, if it is only one; otherwise `None`.
-    #[must_use]
     pub const fn single(&self) -> Option<&'a [u8]> {
         if let End::Single = self.end { Some(self.start) } else { None }
     }
 
     /// The start, and the exclusive end if there is one.
-    #[must_use]
     pub const fn bounds(&self) -> (&'a [u8], Option<&'a [u8]>) {
         (self.start, if let End::Before(end) = self.end { Some(end) } else { None })
     }
@@ -175,7 +169,6 @@ impl<'a> KeySpan<'a> {
     }
 
     /// Describes the keys for a message.
-    #[must_use]
     pub fn describe(&self) -> String {
         let start = self.start.escape_ascii();
         match self.end {

@@ -27,7 +27,6 @@ pub enum KeyScope {
 
 impl KeyScope {
     /// The scope of etcd's `key` and `range_end`; `None` if it holds no key, or a bound is too long.
-    #[must_use]
     pub fn of_etcd(key: Bytes, range_end: Bytes) -> Option<Self> {
         if range_end.is_empty() {
             Self::Key(key).normalized()

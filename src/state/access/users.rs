@@ -75,7 +75,6 @@ pub struct Token {
 
 impl Token {
     /// Whether the token has not expired at this time.
-    #[must_use]
     pub fn is_valid_at(&self, at: WallTime) -> bool {
         self.expires.is_none_or(|expires| at < expires)
     }
@@ -207,7 +206,6 @@ struct UserTables {
 
 impl Users {
     /// Whether authentication is enabled.
-    #[must_use]
     pub fn auth_enabled(&self) -> bool {
         self.0.is_on
     }
@@ -236,7 +234,6 @@ impl Users {
     }
 
     /// The user with this name.
-    #[must_use]
     pub fn user(&self, name: &str) -> Option<&User> {
         self.0.users.get(name)
     }
@@ -247,15 +244,8 @@ impl Users {
     }
 
     /// All permissions of a role, on prefixes, keys and ranges; `None` if it does not exist.
-    #[must_use]
     pub fn role_grants(&self, name: &str) -> Option<Vec<ScopedGrant>> {
         self.0.roles.get(name).filter(|_| name != ADMIN_ROLE).map(Role::all_grants)
-    }
-
-    /// The permissions of a role on prefixes; `None` if it does not exist.
-    #[must_use]
-    pub fn role(&self, name: &str) -> Option<&[Grant]> {
-        self.0.roles.get(name).filter(|_| name != ADMIN_ROLE).map(|role| &role.grants[..])
     }
 
     /// All roles but [`ADMIN_ROLE`], by name.
@@ -272,7 +262,6 @@ impl Users {
     }
 
     /// The token with this id.
-    #[must_use]
     pub fn token(&self, id: &str) -> Option<&Token> {
         self.0.tokens.get(id)
     }
@@ -283,7 +272,6 @@ impl Users {
     }
 
     /// Whether `other` is an unchanged clone. May be `false` for equal values.
-    #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

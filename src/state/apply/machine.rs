@@ -104,7 +104,6 @@ impl StateMachine {
     }
 
     /// The state after the last applied entry.
-    #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.applied
     }
@@ -212,7 +211,6 @@ impl StateMachine {
 
     /// Whether the overlay is below its hard limit. If not, apply nothing until a checkpoint has freed memory
     /// ([`Self::wait_for_capacity`]).
-    #[must_use]
     pub fn has_capacity(&self) -> bool {
         // No checkpoint runs until an interrupted entry is complete.
         self.interrupted.is_some() || self.store.limited_overlay_bytes() < self.store.config.overlay_bytes_hard
@@ -232,19 +230,16 @@ impl StateMachine {
     }
 
     /// A handle for reading the published state.
-    #[must_use]
     pub fn reader(&self) -> StateReader {
         StateReader::new(Arc::clone(&self.store))
     }
 
     /// The checkpointer, which moves the overlay to the engine. Run it on its own thread.
-    #[must_use]
     pub fn checkpointer(&self) -> Checkpointer {
         Checkpointer::new(Arc::clone(&self.store))
     }
 
     /// Pins the state of [`Self::applied`]. It does not change with later writes and checkpoints.
-    #[must_use]
     pub fn pin(&self) -> PinnedState {
         let keys =
             if self.interrupted.is_some() { Default::default() } else { self.store.users.layers().total.clone() };

@@ -22,16 +22,16 @@ impl StateReader {
 
 fn load_pointers(engine: &dyn Engine, txn: &Txn) {
     let load = |key: &Key| drop(engine.get(&StorageKey::Latest { key: key.as_ref() }.encode()));
-    txn.compares.iter().for_each(|compare| load(&compare.key));
-    for operation in txn.success.iter().chain(&txn.failure) {
+    txn.all_compares().for_each(|compare| load(&compare.key));
+    for operation in txn.operations() {
         match operation {
             TxnOp::Put { key, .. }
             | TxnOp::Update { key, .. }
             | TxnOp::PutFor { key, .. }
             | TxnOp::Delete { selector: Selector::Key(key) }
             | TxnOp::Take { selector: Selector::Key(key) } => load(key),
-            TxnOp::Txn(inner) => load_pointers(engine, inner),
-            TxnOp::Delete { .. }
+            TxnOp::Txn(_)
+            | TxnOp::Delete { .. }
             | TxnOp::Take { .. }
             | TxnOp::Get { .. }
             | TxnOp::Query(_)

@@ -93,7 +93,6 @@ pub enum BatchError {
 
 impl BatchError {
     /// Whether a newer program could decode it.
-    #[must_use]
     pub fn is_newer(&self) -> bool {
         matches!(self, Self::Newer(_) | Self::NewerKind(_) | Self::NewerLevel(_))
     }
@@ -101,13 +100,11 @@ impl BatchError {
 
 impl Batch {
     /// Encodes commands.
-    #[must_use]
     pub fn new(commands: &[Command]) -> Self {
         Self::with_capacity(commands, 0)
     }
 
     /// Like [`Self::new`], with a buffer of `expected_bytes`. The buffer grows if necessary, at the cost of copies.
-    #[must_use]
     pub(crate) fn with_capacity(commands: &[impl Borrow<Command> + Serialize], expected_bytes: usize) -> Self {
         let mut out = Vec::with_capacity(expected_bytes + 64);
         let formats = commands.iter().map(Borrow::borrow).map(Command::oldest_format);
@@ -156,7 +153,6 @@ impl Batch {
 
     /// When the first command was proposed, without decoding the batch; `None` if it is empty. A leader gives all
     /// commands of a batch the same time.
-    #[must_use]
     pub fn proposed_at(&self) -> Option<WallTime> {
         let (version, body) = self.0.split_first()?;
         let (count, at) = match *version {
@@ -171,7 +167,6 @@ impl Batch {
     }
 
     /// Whether one of the commands enables authentication. Skips commands whose kind or length rules that out.
-    #[must_use]
     pub(crate) fn enables_auth(&self) -> bool {
         self.auth_switches().any(|enables| enables)
     }
@@ -199,19 +194,16 @@ impl Batch {
     }
 
     /// The encoded size in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Whether the batch has no bytes, not even a version.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// The encoded form.
-    #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }

@@ -35,7 +35,6 @@ struct BranchCounts {
 impl Txn {
     /// Whether the transaction needs [`Level::EXTENDED_TXNS`]. False for everything that
     /// the first release supports.
-    #[must_use]
     pub fn is_extended(&self) -> bool {
         let is_extended = |op: &TxnOp| match op {
             TxnOp::Put { .. } | TxnOp::Get { .. } | TxnOp::Delete { .. } => false,
@@ -123,7 +122,6 @@ impl Txn {
     }
 
     /// The size, including nested transactions.
-    #[must_use]
     pub fn size(&self) -> TxnSize {
         let mut size = TxnSize::default();
         self.add_to(&mut size);

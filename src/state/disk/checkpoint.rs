@@ -80,19 +80,20 @@ impl Checkpointer {
         self.wait_until(|signal| self.is_wanted(signal).then_some(())).is_some()
     }
 
-    /// Blocks until there is work; `None` once closed. A checkpoint comes first. While compaction lags too far, only
-    /// the size of the overlay starts one. With an overdue backlog, compaction first gets its turn.
-    #[must_use]
-    pub fn next_work(&self) -> Option<CheckpointWork> {
-        self.wait_until(|signal| self.work(signal))
-    }
-
-    /// As [`Self::next_work`], but returns `Some(None)` if there is nothing to do but [`Self::sweep`].
+    /// Blocks until there is work; `None` once closed, and `Some(None)` if there is nothing to do but [`Self::sweep`]. A
+    /// checkpoint comes first. While compaction lags too far, only the size of the overlay starts one. With an overdue
+    /// backlog, compaction first gets its turn.
     pub(crate) fn wait_for_work_or_sweep(&self) -> Option<Option<CheckpointWork>> {
         self.wait_until(|signal| self.work(signal).map(Some).or_else(|| self.store.is_sweep_due().then_some(None)))
     }
 
-    /// Like [`Self::next_work`], but does not wait; `None` once closed.
+    /// Like [`Self::wait_for_work_or_sweep`], without sweeps.
+    #[cfg(test)]
+    pub(crate) fn next_work(&self) -> Option<CheckpointWork> {
+        self.wait_until(|signal| self.work(signal))
+    }
+
+    /// Like [`Self::wait_for_work_or_sweep`], but does not wait; `None` once closed.
     #[must_use]
     pub fn poll_work(&self) -> Option<Option<CheckpointWork>> {
         let signal = self.store.signal.lock();
@@ -138,7 +139,6 @@ impl Checkpointer {
 
     /// How far compaction lags behind writes, in percent of the allowed lag. From 100 on, it must not pause, and
     /// writes should slow down.
-    #[must_use]
     pub fn compaction_lag_percent(&self) -> u32 {
         self.store.compaction.lock().compaction_lag_percent()
     }

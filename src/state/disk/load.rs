@@ -107,7 +107,8 @@ impl<E> From<LayerError> for LoadError<E> {
     }
 }
 
-/// Like [`fill`], then flushes the engine.
+/// Like [`fill_from`], with records from any source, and flushes the engine. The versions of each key must arrive oldest
+/// first, as in [`PinnedState::records`](crate::state::PinnedState::records) and in older snapshots.
 ///
 /// # Errors
 /// [`LoadError`]; the engine must be discarded then.
@@ -116,27 +117,14 @@ pub fn load<E>(
     applied: &Applied,
     records: impl Iterator<Item = Result<VersionedRecord, E>>,
 ) -> Result<(), LoadError<E>> {
-    fill(engine, applied, records)?;
+    let hashed = |record: VersionedRecord| LocatedRecord { hash: record.hash(), record, file_ref: None };
+    fill_hashed(engine, applied, &|_| true, records.map(|record| record.map(hashed)))?;
     Ok(engine.flush()?)
 }
 
-/// Fills an empty engine with the records of a state, without making them durable. A checkpoint without new entries
-/// does not flush them; [`Checkpointer::flush`](crate::state::Checkpointer::flush) does. The versions of each key must arrive
-/// oldest first, as in [`PinnedState::records`](crate::state::PinnedState::records) and in older snapshots. Blocks, and uses
-/// four threads: this one reads, one writes long values to files, one encodes rows, and one writes them.
-///
-/// # Errors
-/// [`LoadError`]; the engine must be discarded then.
-pub fn fill<E>(
-    engine: &dyn Engine,
-    applied: &Applied,
-    records: impl Iterator<Item = Result<VersionedRecord, E>>,
-) -> Result<(), LoadError<E>> {
-    let hashed = |record: VersionedRecord| LocatedRecord { hash: record.hash(), record, file_ref: None };
-    fill_hashed(engine, applied, &|_| true, records.map(|record| record.map(hashed)))
-}
-
-/// Like [`fill`], with the state in a snapshot. Each record is hashed only once.
+/// Fills an empty engine with the state in a snapshot, without making it durable. A checkpoint without new entries does
+/// not flush it; [`Checkpointer::flush`](crate::state::Checkpointer::flush) does. Blocks, and uses four threads: this one
+/// reads, one writes long values to files, one encodes rows, and one writes them. After an error, discard the engine.
 pub(crate) fn fill_from(
     engine: &dyn Engine,
     reader: &mut SnapshotReader<impl Read>,

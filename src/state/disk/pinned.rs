@@ -47,7 +47,6 @@ impl PinnedState {
 
     /// The pinned state's marker, including the records that compaction removed. The hash covers both those and
     /// [`Self::records`].
-    #[must_use]
     pub fn applied(&self) -> &Applied {
         &self.applied
     }

@@ -57,7 +57,6 @@ pub enum TargetChange {
 
 impl TargetChange {
     /// The name of the target.
-    #[must_use]
     pub fn name(&self) -> &str {
         match self {
             Self::Add { name, .. } | Self::Replace { name, .. } | Self::Remove { name } => name,
@@ -79,13 +78,11 @@ impl FromIterator<(String, Bytes)> for Targets {
 
 impl Targets {
     /// Whether there are no targets.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.declared.is_empty()
     }
 
     /// The encoded settings of a target.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&Bytes> {
         self.declared.get(name)
     }

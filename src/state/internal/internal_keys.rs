@@ -140,7 +140,6 @@ pub(in crate::state) fn revision_of(internal_revision: InternalRevision) -> Revi
 impl VersionedRecord {
     /// Whether this is an internal record. If so, its revision encodes an internal revision, and no client can address
     /// its key.
-    #[must_use]
     pub fn is_internal(&self) -> bool {
         self.revision.get() > REVISION_OFFSET
     }

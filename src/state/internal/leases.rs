@@ -54,7 +54,6 @@ pub struct Lease {
 
 impl Lease {
     /// Whether the lease has ended, and only remains until its keys are deleted.
-    #[must_use]
     pub fn is_ending(&self) -> bool {
         self.ttl_ms == 0
     }
@@ -294,7 +293,6 @@ fn attached_prefix(id: LeaseId) -> Vec<u8> {
 
 impl Txn {
     /// Whether the transaction attaches a key to a lease.
-    #[must_use]
     pub fn uses_lease(&self) -> bool {
         self.has(&|op| {
             matches!(op, TxnOp::Put { lease, .. } | TxnOp::Update { lease: Some(lease), .. } if *lease != LeaseId::ZERO)

@@ -197,7 +197,6 @@ pub enum MirrorChange {
 
 impl MirrorChange {
     /// The name of the mirror or feed.
-    #[must_use]
     pub fn name(&self) -> &str {
         match self {
             Self::Add { name, .. }
@@ -214,7 +213,6 @@ impl MirrorChange {
     }
 
     /// The format level that introduced this kind of change.
-    #[must_use]
     pub fn level(&self) -> Level {
         match self {
             Self::TakeLeased { .. } | Self::CompleteSwitch { .. } | Self::RemovePaused { .. } => Level::CHECKED_APPLY,
@@ -247,7 +245,6 @@ fn written_key(key: &Bytes) -> Result<Key, Rejection> {
 
 impl MirrorStep {
     /// Bytes of keys and values.
-    #[must_use]
     pub fn payload_len(&self) -> usize {
         self.writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum()
     }
@@ -275,7 +272,6 @@ struct Meta {
 
 impl Mirrors {
     /// The mirror with this name.
-    #[must_use]
     pub fn get(&self, name: &str) -> Option<&Mirror> {
         self.0.by_name.get(name)
     }
@@ -286,13 +282,11 @@ impl Mirrors {
     }
 
     /// Whether both share one allocation, and so are equal. May be false for equal values.
-    #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Whether a mirror has recorded the leases that its keys have at the source.
-    #[must_use]
     pub fn has_source_leases(&self, name: &str) -> bool {
         self.0.meta.with_leases.contains(name)
     }
@@ -338,7 +332,6 @@ impl Mirrors {
 
 impl Mirror {
     /// Whether this is a feed, which only delivers local changes to a sink.
-    #[must_use]
     pub fn is_feed(&self) -> bool {
         self.prefixes.is_empty()
     }

@@ -48,7 +48,6 @@ pub struct Quota {
 
 impl Quota {
     /// The usage in percent of the limit; 0 while it is unknown.
-    #[must_use]
     pub fn percent(&self) -> u64 {
         let used = u128::from(self.used_bytes.unwrap_or_default());
         u64::try_from(used * 100 / u128::from(self.limit_bytes.max(1))).unwrap_or(u64::MAX)
@@ -127,7 +126,6 @@ pub(in crate::state) type UsageDelta = BTreeMap<usize, i64>;
 
 impl Quotas {
     /// Whether there are no quotas.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.declared.is_empty()
     }
@@ -138,7 +136,6 @@ impl Quotas {
     }
 
     /// The quota of a prefix.
-    #[must_use]
     pub fn get(&self, prefix: &[u8]) -> Option<Quota> {
         self.find(prefix).ok().map(|at| self.at(at))
     }
@@ -149,7 +146,6 @@ impl Quotas {
     }
 
     /// Whether both share their declarations, and so differ at most in usage. May be false for equal values.
-    #[must_use]
     pub fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.declared, &other.declared)
     }

@@ -74,7 +74,6 @@ pub enum Change {
 
 impl VersionedRecord {
     /// The metadata of the value; `None` for a delete.
-    #[must_use]
     pub fn meta(&self) -> Option<RecordMeta> {
         match self.change {
             Change::Put { create_revision, version, lease, .. } => {
@@ -85,7 +84,6 @@ impl VersionedRecord {
     }
 
     /// This record's share of the state hash: XXH3-128 over every field, lengths included.
-    #[must_use]
     pub fn hash(&self) -> u128 {
         if self.payload_len() + HASHED_OVERHEAD_BYTES > HASHED_AT_ONCE_BYTES {
             let mut hasher = Xxh3::new();
@@ -120,7 +118,6 @@ impl VersionedRecord {
     }
 
     /// Bytes of key and value.
-    #[must_use]
     pub fn payload_len(&self) -> usize {
         self.key.as_bytes().len() + self.value_len()
     }

@@ -21,7 +21,6 @@ const HISTORY_ROWS_MAX: usize = 10 * KEYS_MAX;
 
 impl Txn {
     /// Whether no operation in either branch changes anything.
-    #[must_use]
     pub fn is_read_only(&self) -> bool {
         !self.has(&|operation| !matches!(operation, TxnOp::Get { .. } | TxnOp::Query(_)))
     }

@@ -35,7 +35,6 @@ impl StateReader {
     }
 
     /// A view of the newest published revision.
-    #[must_use]
     pub fn view(&self) -> StateView {
         let read_epoch = self.store.read_epoch();
         let published = self.store.published.load();
@@ -59,25 +58,21 @@ impl StateReader {
     }
 
     /// Pins the published state. It does not change with later writes and checkpoints.
-    #[must_use]
     pub fn pin(&self) -> PinnedState {
         PinnedState::new(Arc::clone(&self.store), Default::default(), || Applied::clone(&self.store.published.load()))
     }
 
     /// The marker of the published state.
-    #[must_use]
     pub fn applied(&self) -> Arc<Applied> {
         self.store.published.load_full()
     }
 
     /// Memory that the overlay takes, in bytes, by estimate.
-    #[must_use]
     pub fn overlay_bytes(&self) -> usize {
         self.store.overlay_bytes()
     }
 
     /// The size of the overlay in percent of its hard limit. Entries that are applied together can take it above 100.
-    #[must_use]
     pub fn overlay_percent(&self) -> usize {
         self.store.limited_overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
@@ -177,7 +172,6 @@ impl StateReader {
     }
 
     /// The published internal revision.
-    #[must_use]
     pub fn internal_revision(&self) -> InternalRevision {
         self.store.published.load().internal.turn
     }

@@ -9,12 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::state::internal;
-use crate::state::internal::internal_keys::InternalKey;
 use crate::state::mvcc::record::Record;
 use crate::state::mvcc::scan::LiveScan;
 use crate::state::mvcc::schema::stored_key;
-use crate::state::mvcc::space::LiveValue;
 use crate::state::mvcc::store::{ReadEpoch, Store};
 use crate::storage::{Error, Order};
 use crate::types::{InternalRevision, Key, KeyRange, LeaseId, Revision};
@@ -119,7 +116,6 @@ impl Digest {
     }
 
     /// The hash in the API's format.
-    #[must_use]
     pub fn to_hex(&self) -> String {
         format!("{:032x}", self.hash)
     }
@@ -137,23 +133,13 @@ impl StateView {
     }
 
     /// The revision it is pinned at.
-    #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
     }
 
     /// The internal revision it is pinned at.
-    #[must_use]
     pub fn internal_revision(&self) -> InternalRevision {
         self.internal_revision
-    }
-
-    /// The value of an internal record at the time when the view was taken, whatever the view's revision.
-    ///
-    /// # Errors
-    /// The local disk failed.
-    pub fn internal(&self, key: InternalKey<'_>) -> Result<Option<Bytes>, Error> {
-        internal::get(&self.store.internal, key, self.internal_revision)
     }
 
     /// The record of a key, if it exists.
@@ -235,24 +221,6 @@ impl StateView {
         Ok(digest)
     }
 
-    /// The record of a range that was created first. Blocks on the disk.
-    ///
-    /// # Errors
-    /// The local disk failed.
-    pub fn first_created(&self, range: &KeyRange) -> Result<Option<Record>, Error> {
-        let mut scan = LiveScan::new(&self.store.users, range, self.revision, Order::Ascending, usize::MAX);
-        let mut first: Option<(Bytes, LiveValue)> = None;
-        while let Some((key, live)) = scan.next()? {
-            if first.as_ref().is_none_or(|(_, first)| live.meta.create_revision < first.meta.create_revision) {
-                first = Some((key, live));
-            }
-        }
-        let Some((key, live)) = first else { return Ok(None) };
-        let meta = live.meta;
-        let value = self.store.users.value(&key, live)?;
-        Ok(Some(Record { key: stored_key(key)?, value, meta }))
-    }
-
     /// Visits the keys that have no further `/` after a prefix, without their values. Reads at most one page of each
     /// nested prefix. Returns `false` if it gave up after about `keys_max` keys. Blocks on the disk.
     pub(crate) fn each_child(
@@ -294,7 +262,6 @@ impl StateView {
 
     /// How many rows and index entries all ranges of user keys have read since the state was opened. It measures their
     /// work.
-    #[must_use]
     pub fn rows_read(&self) -> u64 {
         self.store.users.rows_read()
     }

@@ -17,11 +17,14 @@ use zstd::bulk::Compressor;
 
 use super::format::{
     BLOCK_BYTES_MAX, BLOCK_HEAD_BYTES, BLOCK_TARGET_BYTES, BlockHead, FLAG_SKIPPABLE, FOOTER_BYTES, Footer,
-    HEADER_BYTES_MAX, PREAMBLE_BYTES, SECTION_END, SECTION_PADDING, SECTION_RECORDS, SHARED_BLOCK_BYTES_MAX,
-    encode_preamble, put_record, record_bytes_max, section_of,
+    HEADER_BYTES_MAX, PREAMBLE_BYTES, SECTION_END, SECTION_PADDING, SECTION_RECORDS, encode_preamble, put_record,
+    section_of,
 };
 use super::totals::{RecordOrder, RecordTotals};
-use super::writer::{SyncingFile, WRITE_BUFFER_BYTES, compressor, encode_header, failed, pack, publish, stream_failed};
+use super::writer::{
+    SyncingFile, WRITE_BUFFER_BYTES, compressor, count_record, encode_header, failed, is_block_full, pack, publish,
+    stream_failed,
+};
 use super::{SnapshotMeta, SnapshotReader, SnapshotSummary, WriteError};
 use crate::encryption::DataFile;
 use crate::state::internal::backup_targets::ENCODED_BYTES_MAX as TARGETS_BYTES_MAX;
@@ -155,7 +158,6 @@ impl Draft {
     }
 
     /// The first revision that the file lacks. It has all records of earlier ones.
-    #[must_use]
     pub fn next_revision(&self) -> Revision {
         self.totals.last.as_ref().map_or(Revision::ZERO, |last| last.revision.next())
     }
@@ -165,18 +167,8 @@ impl Draft {
     /// # Errors
     /// [`WriteError`], also if the record is out of order.
     pub fn push<E>(&mut self, record: &VersionedRecord) -> Result<(), WriteError<E>> {
-        self.totals.add(record).map_err(|last| WriteError::Unsorted {
-            last: last.key,
-            last_revision: last.revision,
-            next: record.key.clone(),
-            next_revision: record.revision,
-        })?;
-        let bytes = record_bytes_max(record);
-        if bytes > BLOCK_BYTES_MAX {
-            return Err(WriteError::RecordTooLarge { key: record.key.clone(), revision: record.revision, bytes });
-        }
-        let is_full = self.block.len() >= BLOCK_TARGET_BYTES || self.block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
-        if self.items > 0 && (is_full || self.section != section_of(record)) {
+        count_record(&mut self.totals, record, record.hash())?;
+        if is_block_full(&self.block, record) || self.section != section_of(record) {
             self.close_block().map_err(stream_failed)?;
         }
         self.section = section_of(record);
@@ -204,13 +196,8 @@ impl Draft {
     /// Completes the file for the state that `meta` describes, which has `keys` live keys. The file is fsynced, read
     /// back, and renamed to `path`. Blocks on the disk.
     ///
-    /// # Errors
-    /// [`WriteError`], also if the records are not those of that state; there is no file then.
-    pub fn finish<E>(self, path: &Path, meta: &SnapshotMeta, keys: u64) -> Result<SnapshotSummary, WriteError<E>> {
-        self.finish_with(path, meta, keys, |reader| reader)
-    }
-
-    /// Like [`Self::finish`]. `prepare` configures the reader that verifies the file.
+    /// `prepare` configures the reader that verifies the file. After an error there is no file, for example if the
+    /// records are not those of that state.
     pub(crate) fn finish_with<E>(
         mut self,
         path: &Path,

@@ -80,7 +80,6 @@ fn describe_foreign(start: &[u8]) -> String {
 
 impl SnapshotError {
     /// Whether the file itself is bad, rather than unreadable at the moment or from a newer program.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Damaged { .. } | Self::Cut { .. } | Self::NotASnapshot { .. } => true,

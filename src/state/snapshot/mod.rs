@@ -98,7 +98,6 @@ pub struct SnapshotMeta {
 
 impl SnapshotMeta {
     /// The marker of the snapshot's state, for [`load`](super::load()). Users and mirrors are in the internal records.
-    #[must_use]
     pub fn applied(&self) -> Applied {
         Applied {
             position: self.position,
@@ -117,7 +116,6 @@ impl SnapshotMeta {
     }
 
     /// The header for a snapshot of this state.
-    #[must_use]
     pub fn of(cluster_id: ClusterId, applied: &Applied, created_at: WallTime) -> Self {
         Self {
             cluster_id,

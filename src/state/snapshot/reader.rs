@@ -164,7 +164,6 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// The header. Its `hash` and `revision` are verified only at the end of the file.
-    #[must_use]
     pub fn meta(&self) -> &SnapshotMeta {
         &self.meta
     }
@@ -197,13 +196,11 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// The summary, once the whole snapshot was read and verified.
-    #[must_use]
     pub fn summary(&self) -> Option<&SnapshotSummary> {
         self.summary.as_ref()
     }
 
     /// Bytes of the file that were read so far.
-    #[must_use]
     pub fn bytes_read(&self) -> u64 {
         self.source.at
     }
@@ -279,7 +276,7 @@ impl<R: Read> SnapshotReader<R> {
         }
         let hash = self
             .totals
-            .add_hashed(record, shallow.hash())
+            .add(record, shallow.hash())
             .map_err(|_| SnapshotError::damaged(at_byte, "the records are not in order"))?;
         if let Some(draft) = self.draft.as_mut().filter(|_| self.meta.level >= Level::SHARED_SNAPSHOTS) {
             draft.count(&shallow);

@@ -101,7 +101,7 @@ fn assembled(records: &[VersionedRecord], blocks: impl FnOnce(&mut Encoder<Vec<u
     blocks(&mut encoder);
     let mut totals = RecordTotals::new(RecordOrder::Revision);
     for record in records {
-        totals.add(record).unwrap();
+        totals.add(record, record.hash()).unwrap();
     }
     encoder.finish(&meta, &totals, live_keys(records)).unwrap().1
 }

@@ -70,12 +70,7 @@ impl RecordTotals {
     }
 
     /// Counts a record and returns its hash. If it is out of order, the error is the record before it.
-    pub(super) fn add(&mut self, record: &VersionedRecord) -> Result<u128, LastRecord> {
-        self.add_hashed(record, record.hash())
-    }
-
-    /// Like [`Self::add`], for a record whose hash is known.
-    pub(super) fn add_hashed(&mut self, record: &VersionedRecord, hash: u128) -> Result<u128, LastRecord> {
+    pub(super) fn add(&mut self, record: &VersionedRecord, hash: u128) -> Result<u128, LastRecord> {
         if let Some(last) = self.internal.last.as_ref().or(self.last.as_ref()) {
             let rises = match self.order {
                 RecordOrder::Key => (&last.key, last.revision) < (&record.key, record.revision),

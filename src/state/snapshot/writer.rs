@@ -128,6 +128,30 @@ pub(super) fn encode<W: Write, E>(
     encoder.finish(meta, keys)
 }
 
+/// Adds a record to the totals of a file, if it is in order and fits into a block.
+pub(super) fn count_record<E>(
+    totals: &mut RecordTotals,
+    record: &VersionedRecord,
+    hash: u128,
+) -> Result<(), WriteError<E>> {
+    totals.add(record, hash).map_err(|last| WriteError::Unsorted {
+        last: last.key,
+        last_revision: last.revision,
+        next: record.key.clone(),
+        next_revision: record.revision,
+    })?;
+    let bytes = record_bytes_max(record);
+    if bytes > BLOCK_BYTES_MAX {
+        return Err(WriteError::RecordTooLarge { key: record.key.clone(), revision: record.revision, bytes });
+    }
+    Ok(())
+}
+
+/// Whether a block must be closed before this record.
+pub(super) fn is_block_full(block: &[u8], record: &VersionedRecord) -> bool {
+    block.len() >= BLOCK_TARGET_BYTES || block.len() + record_bytes_max(record) > SHARED_BLOCK_BYTES_MAX
+}
+
 /// Writes a snapshot record by record.
 pub(super) struct RecordEncoder<W> {
     encoder: Encoder<W>,
@@ -167,18 +191,8 @@ impl<W: Write> RecordEncoder<W> {
     /// Appends a record. `hash` is that of the complete record.
     pub(super) fn push<E>(&mut self, shallow: &ShallowRecord, hash: u128) -> Result<(), WriteError<E>> {
         let record = &shallow.record;
-        self.totals.add_hashed(record, hash).map_err(|last| WriteError::Unsorted {
-            last: last.key,
-            last_revision: last.revision,
-            next: record.key.clone(),
-            next_revision: record.revision,
-        })?;
-        let bytes = record_bytes_max(record);
-        if bytes > BLOCK_BYTES_MAX {
-            return Err(WriteError::RecordTooLarge { key: record.key.clone(), revision: record.revision, bytes });
-        }
-        let is_full = self.block.len() >= BLOCK_TARGET_BYTES || self.block.len() + bytes > SHARED_BLOCK_BYTES_MAX;
-        if is_full || self.section != section_of(record) {
+        count_record(&mut self.totals, record, hash)?;
+        if is_block_full(&self.block, record) || self.section != section_of(record) {
             self.close_block().map_err(stream_failed)?;
         }
         self.section = section_of(record);

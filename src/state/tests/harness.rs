@@ -180,3 +180,10 @@ impl Harness {
         self.machine = Self::open(&self.engine);
     }
 }
+
+impl StateView {
+    /// The value of an internal record.
+    pub(super) fn internal(&self, key: InternalKey<'_>) -> Result<Option<Bytes>, Error> {
+        internal::get(&self.store.internal, key, self.internal_revision)
+    }
+}

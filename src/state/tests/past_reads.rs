@@ -211,7 +211,9 @@ fn logged_read_results_complete_the_stored_response_and_are_part_of_the_key_belo
         harness.done(operation(Operation::Raise(level)));
         let logged = Batch::new(&[Command { request: request(logged_key), ..command(txn.clone()) }]);
         harness.run(logged.commands().unwrap().remove(0))?;
-        Ok::<_, Rejection>(harness.machine.reader().view().stored_response(name).unwrap().unwrap().1.responses)
+        let stored =
+            harness.machine.reader().view().stored_response_for(&Users::default(), &Principal::Anonymous, name);
+        Ok::<_, Rejection>(stored.unwrap().unwrap().unwrap().1.responses)
     };
     let deleted = || OpReply::Delete { deleted: 0 };
     let count = OpReply::Found { records: Vec::new(), count: 5, more: false, keys_only: false };

@@ -28,7 +28,6 @@ const ROOT_ROLE: &str = "root";
 
 /// Translates a role name between etcd and Quorate, in either direction. `root` and `admin` swap, so that a role which
 /// is an ordinary one on one side never becomes the administrator's on the other.
-#[must_use]
 pub fn swap_root_role(name: &str) -> &str {
     match name {
         ROOT_ROLE => ADMIN_ROLE,
@@ -39,7 +38,6 @@ pub fn swap_root_role(name: &str) -> &str {
 
 /// An edit of users and roles. Variants are only added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum UserEdit {
     /// Enables authentication, if it is disabled. `user` keeps the password, but the user's tokens are revoked.
     Enable {

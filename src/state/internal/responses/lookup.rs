@@ -130,14 +130,6 @@ pub(in crate::state) fn find_reply(
 }
 
 impl StateView {
-    /// When the request with this name was applied, and its response; `None` if none was, or its response has expired.
-    ///
-    /// # Errors
-    /// The local disk failed.
-    pub fn stored_response(&self, name: &str) -> Result<Option<(WallTime, TxnReply)>, Error> {
-        Ok(stored(&self.store.internal, name, self.internal_revision)?.map(|response| (response.at, response.reply)))
-    }
-
     fn lookup<'a>(&'a self, users: &'a Users, principal: &'a Principal) -> ResponseLookup<'a> {
         ResponseLookup { space: &self.store.internal, internal_revision: self.internal_revision, users, principal }
     }
@@ -156,8 +148,8 @@ impl StateView {
         Ok(lookup.earlier_attempt(request)?.map(|(name, _)| name))
     }
 
-    /// Like [`Self::stored_response`], for a caller: also across a change of authentication, and only if the caller may
-    /// still read it.
+    /// When the request with this name was applied, and its response; `None` if none was, or its response has expired.
+    /// Finds it also across a change of authentication, and returns it only if the caller may still read it.
     pub(crate) fn stored_response_for(
         &self,
         users: &Users,

@@ -126,3 +126,14 @@ proptest! {
         prop_assert_eq!(read, records);
     }
 }
+
+impl Draft {
+    pub(in crate::state) fn finish<E>(
+        self,
+        path: &Path,
+        meta: &SnapshotMeta,
+        keys: u64,
+    ) -> Result<SnapshotSummary, WriteError<E>> {
+        self.finish_with(path, meta, keys, |reader| reader)
+    }
+}

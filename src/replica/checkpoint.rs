@@ -18,7 +18,7 @@ use tokio::task;
 
 use super::space::gate::{self, Purpose};
 use super::space::{DiskGauge, page_bytes};
-use super::state_writes::is_simulated_hang;
+use super::stall_timer::is_simulated_hang;
 use crate::clock;
 use crate::host;
 use crate::host::background::lower_thread_priority;

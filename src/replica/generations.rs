@@ -22,7 +22,7 @@ use super::condition::Event;
 use super::corrupt_values::CorruptValues;
 use super::corruption_marker::{self, CorruptionKind};
 use super::space::gate::{self, Purpose};
-use super::state_writes::StateWrites;
+use super::stall_timer::StateWrites;
 use crate::host;
 use crate::replica::integrity::Integrity;
 use crate::state::StateMachine;

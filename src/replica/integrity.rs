@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::condition::{Action, Condition, Event};
 use super::corrupt_values::CorruptValues;
-use super::state_writes::StateWrites;
+use super::stall_timer::StateWrites;
 use crate::latest_value;
 use crate::state::Applied;
 use crate::types::{LogIndex, Revision};

@@ -23,5 +23,4 @@ pub(crate) mod sizes;
 pub(crate) mod snapshot_store;
 pub(crate) mod space;
 pub(crate) mod stall_timer;
-mod state_writes;
 pub(crate) mod throttle;

@@ -5,7 +5,6 @@
 //! holds it. The format is in `state::snapshot`. A large store's snapshots share its value files (`sharing`).
 
 mod export;
-mod lost_values;
 mod measure;
 mod progress;
 mod sharing;

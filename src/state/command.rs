@@ -8,23 +8,25 @@
 pub(super) mod batch;
 pub(super) mod copies;
 pub(super) mod cost;
-pub(super) mod log_entry;
-mod nesting;
 mod operations;
 pub(super) mod rejection;
 mod replica_fault;
 pub(super) mod replicated;
 pub(super) mod txn_limits;
 
+use std::cell::Cell;
+
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::access::caller::Principal;
 use super::mvcc::record::{Record, RecordMeta};
 use crate::codec::shared;
+use crate::types::limits::TXN_DEPTH_MAX;
 use crate::types::{Key, LeaseId, Revision, Selector, WallTime};
-pub use operations::Operation;
 use rejection::Rejection;
+
+pub use operations::Operation;
 pub use replica_fault::ReplicaFault;
 
 /// One client command, as stored in the log.
@@ -77,7 +79,7 @@ pub(crate) struct PastReads {
 pub(super) enum PastRead {
     Applied,
     Read(OpReply),
-    Txn(#[serde(deserialize_with = "nesting::nested")] PastReads),
+    Txn(#[serde(deserialize_with = "nested")] PastReads),
 }
 
 /// How the changes of one revision are numbered. etcd's watches deliver them in that order.
@@ -136,7 +138,7 @@ pub enum CompareTarget {
         /// The exclusive end of the range; `None` for no end.
         end: Option<Bytes>,
         /// The field to compare, with the operand. It must not be another range.
-        #[serde(deserialize_with = "nesting::nested")]
+        #[serde(deserialize_with = "nested")]
         target: Box<CompareTarget>,
     },
     /// Holds if the key was neither put nor deleted after this revision, and the revision is not compacted. Unlike other
@@ -212,7 +214,7 @@ pub enum TxnOp {
     },
     /// A nested transaction. Its comparisons see the state before the outermost transaction. Its operations see the
     /// effects of earlier ones.
-    Txn(#[serde(deserialize_with = "nesting::nested")] Box<Txn>),
+    Txn(#[serde(deserialize_with = "nested")] Box<Txn>),
     /// Grants a lease. From `Level::LEASES` on, like all variants that follow.
     Grant {
         /// The id, which must be unused.
@@ -370,7 +372,7 @@ pub enum OpReply {
         /// Whether all of its comparisons held.
         succeeded: bool,
         /// One response per operation of the branch that was taken.
-        #[serde(deserialize_with = "nesting::nested")]
+        #[serde(deserialize_with = "nested")]
         responses: Vec<OpReply>,
     },
     /// The response to [`TxnOp::Grant`].
@@ -385,4 +387,20 @@ pub enum OpReply {
         /// Whether the lease still exists because it has more keys. If so, revoke it again.
         more: bool,
     },
+}
+
+/// The deepest nesting that is decoded. It exceeds the limit of `Txn::check`, so that `Txn::check` reports the error.
+const DECODED_DEPTH_MAX: usize = 4 * TXN_DEPTH_MAX;
+
+/// Decodes a recursive field, and limits the depth of the recursion, so that no input overflows the stack.
+pub(in crate::state) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
+    thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth >= DECODED_DEPTH_MAX {
+        return Err(serde::de::Error::custom("the nesting is too deep"));
+    }
+    DEPTH.set(depth + 1);
+    let value = T::deserialize(from);
+    DEPTH.set(depth);
+    value
 }

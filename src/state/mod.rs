@@ -8,7 +8,6 @@
 mod access;
 mod apply;
 pub mod command;
-mod config;
 mod disk;
 mod internal;
 mod level;
@@ -20,8 +19,8 @@ mod tests;
 
 pub(crate) use access::caller::CLAIM_MAPPINGS_MAX;
 pub use access::caller::{AuthenticatedCaller, Credential, Principal};
+pub use access::permissions::KeyScope;
 pub use access::permissions::{Grant, KeySpan, Permission, ScopedGrant};
-pub use access::scopes::KeyScope;
 pub use access::users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub(crate) use access::users::{
     ClashReason, CopyContext, CopyPlan, EntryId, EntryKind, SESSION_PREFIX, UserExport, UserRecords,
@@ -33,16 +32,15 @@ pub use apply::txn_command::OrderedTxn;
 pub(crate) use apply::write_counts::WriteCounts;
 pub(crate) use command::PastReads;
 pub use command::batch::{Batch, BatchError};
+pub use command::batch::{LogContent, LogEntry};
 pub(crate) use command::copies::CopyEstimate;
 pub(crate) use command::cost::INLINE_COST_MAX;
-pub use command::log_entry::{LogContent, LogEntry};
 pub use command::rejection::{Denial, MirrorRejection, Rejection};
 pub use command::txn_limits::TxnSize;
 pub use command::{
     Compare, CompareOperator, CompareTarget, OpReply, Outcome, Query, Reply, RequestId, SortBy, Span, Txn, TxnOp,
     TxnReply,
 };
-pub use config::StateConfig;
 pub(crate) use disk::backlog::WriteBacklog;
 pub use disk::checkpoint::{CheckpointReport, CheckpointWork, Checkpointer};
 pub use disk::compaction::CompactionReport;
@@ -67,6 +65,7 @@ pub(crate) use internal::responses::ResponseUsage;
 pub use level::Level;
 pub use mvcc::record::{Change, Record, RecordMeta, RemovedRecords, VersionedRecord};
 pub use mvcc::schema::Applied;
+pub use mvcc::store::StateConfig;
 pub use mvcc::timeline::Timeline;
 pub(crate) use read::browse::{BrowsePage, subtree_of};
 pub(crate) use read::history_hold::HistoryHold;

@@ -7,11 +7,9 @@
 //! sled makes everything between two flushes durable as one unit, and no flush happens within a commit. So batches are
 //! atomic, and the journal always describes the stored pages.
 
-mod cache;
 mod index;
 mod journal;
 mod page;
-mod pending;
 mod pieces;
 mod reader;
 #[cfg(test)]
@@ -26,8 +24,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-pub(crate) use self::cache::SharedCache;
-use self::cache::{EngineCache, PENDING_DIVISOR};
 use self::journal::Journal;
 use self::page::PAGE_BYTES_MAX;
 use self::pieces::{PIECE_BYTES_MAX, PieceMedium, PieceStore};
@@ -40,6 +36,8 @@ use super::spill::Spill;
 use super::value_files::ValueFiles;
 use super::values::Values;
 use crate::encryption::Keyring;
+pub(crate) use reader::SharedCache;
+use reader::{EngineCache, PENDING_DIVISOR};
 
 /// A commit flushes once this much is unflushed. sled copies all of it during a flush, and the log's fsyncs wait for it.
 const UNFLUSHED_BYTES_MAX: usize = 8 * 1024 * 1024;

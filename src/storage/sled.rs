@@ -19,7 +19,7 @@
 //!   cache, 247 MB of sequential writes with flushes held 385 MB; reading the same store held 51 MB. So the engine
 //!   estimates the pinned memory, and a flush above `pinned_bytes` reopens the store. Calls wait meanwhile, but
 //!   `direct` can read its files.
-//! - A leaf that an iterator loaded shortly before it was dropped is not evicted either. `scan` reports those to the
+//! - A leaf that an iterator loaded shortly before it was dropped is not evicted either. `rows` reports those to the
 //!   cache.
 //! - A bounded forward iterator walks to the end of the tree once its range is exhausted. So forward scans have no
 //!   upper bound in sled, and we stop at the bound.
@@ -44,7 +44,6 @@ mod direct;
 mod metadata;
 mod opening;
 mod rows;
-mod scan;
 mod slabs;
 
 use std::any::Any;

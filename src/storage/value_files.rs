@@ -14,7 +14,6 @@
 mod linked;
 mod rewrite;
 mod shared;
-mod verified;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -28,10 +27,10 @@ use rustix::process::{Resource, getrlimit};
 
 pub(crate) use self::shared::SharedValues;
 pub use self::shared::write_value_file;
-pub(crate) use self::verified::VerifiedValues;
 use super::engine::Error;
 use super::values::{HEAD_BYTES, LinkedFile, Location, LogChunk, LoggedValue, PREAMBLE_BYTES, ValueOwner, Values};
 use crate::host::{disk_space, io_fault, page_cache};
+pub(crate) use shared::VerifiedValues;
 
 /// The name of the subdirectory in the store's directory.
 const NAME: &str = "values";

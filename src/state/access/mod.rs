@@ -3,6 +3,5 @@
 pub(super) mod authorize;
 pub(super) mod caller;
 pub(super) mod permissions;
-pub(super) mod scopes;
 mod txn_access;
 pub(super) mod users;

@@ -18,7 +18,6 @@ mod copy_plan;
 mod copy_state;
 mod edits;
 mod export;
-mod records;
 mod tables;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,7 +36,6 @@ pub(crate) use self::copy_state::{EntryId, EntryKind};
 pub(crate) use self::edits::SESSION_PREFIX;
 pub use self::edits::{UserEdit, swap_root_role};
 pub(crate) use self::export::UserExport;
-pub(crate) use self::records::UserRecords;
 use super::caller::{CLAIM_MAPPINGS_MAX, Principal};
 use super::permissions::{Coverage, Grant, KeySpan, Permission, ScopedGrant, covers};
 use crate::state::command::rejection::Denial;
@@ -45,6 +43,7 @@ use crate::state::internal::internal_keys::{InternalChanges, InternalKey};
 use crate::state::level::Level;
 use crate::storage::Error;
 use crate::types::{LeaseId, Name, UserName, WallTime};
+pub(crate) use apply::UserRecords;
 
 const NO_ADMINISTRATOR: &str = "no administrator would be left who can sign in; give another user the role admin, and a password or a token, first";
 

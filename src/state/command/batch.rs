@@ -31,7 +31,7 @@ use crate::state::access::users::UserChange;
 use crate::state::disk::value_origins::ValueOrigins;
 use crate::state::level::Level;
 use crate::storage::{LINKED_BYTES_MIN, LogOrigin};
-use crate::types::{Key, KeyRange, WallTime};
+use crate::types::{Key, KeyRange, LogPosition, WallTime};
 
 impl Command {
     /// The command kind that a decoder must know.
@@ -361,6 +361,28 @@ impl<'de> Deserialize<'de> for Compare {
         }
         Ok(Self { key, target, operator })
     }
+}
+
+/// A log entry in the form in which it is applied, archived, and replayed by a restore.
+///
+/// Applying the same entries in order gives the same state on every machine, without a clock or a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogEntry {
+    /// Its index, and the leader that created it.
+    pub position: LogPosition,
+    /// The payload.
+    pub content: LogContent,
+}
+
+/// The content of an entry. The order of the variants is stored in files, so add new ones at the end.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LogContent {
+    /// A no-op, with which a new leader begins its term.
+    Blank,
+    /// Sets the membership, in the encoding of `raft`.
+    Membership(Bytes),
+    /// Commands of clients.
+    Commands(Batch),
 }
 
 #[cfg(test)]

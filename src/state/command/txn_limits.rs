@@ -1,6 +1,6 @@
 //! Limits on the size and nesting depth of a transaction.
 //!
-//! The checks depend only on the transaction and the format level, so every replica rejects the same ones. `nesting`
+//! The checks depend only on the transaction and the format level, so every replica rejects the same ones. `nested`
 //! limits the depth while a transaction is decoded.
 
 use bytes::Bytes;

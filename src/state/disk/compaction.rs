@@ -19,7 +19,6 @@
 //!   revision order, and holds back only the records that it has not reached.
 //! - The hashes of the remaining and the removed records always add up to the state hash.
 
-mod hold;
 mod progress;
 
 use std::sync::Arc;
@@ -27,7 +26,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 
-pub(in crate::state) use self::hold::CompactionHold;
 use self::progress::RemovalProgress;
 pub(in crate::state) use self::progress::{CompactionState, UnreadRecords};
 use super::checkpoint::Checkpointer;
@@ -42,6 +40,7 @@ use crate::state::mvcc::version_chain::RecordId;
 use crate::state::read::reader::StateReader;
 use crate::storage::{BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Values, Write};
 use crate::types::Revision;
+pub(in crate::state) use progress::CompactionHold;
 
 /// The most writes in a batch, and the most records examined for one. Tests use tiny limits, so that they can interrupt
 /// compaction at many points.

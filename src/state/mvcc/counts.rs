@@ -8,16 +8,16 @@
 //! Both are caches in memory, so no result depends on them, and `apply` never reads them. Locking is in `space`.
 
 mod read;
-mod total;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-pub(in crate::state) use self::total::KeyTotal;
 use super::interval::Interval;
 use super::record::Change;
+use crate::storage::Error;
 use crate::types::Revision;
 
 /// The keys in a new bucket. Tests use tiny limits here and below, so that short histories reach them.
@@ -204,5 +204,45 @@ impl PagedCounts {
         let before =
             same().filter(|list| list.interval.start <= interval.start).max_by_key(|list| &list.interval.start);
         before.or_else(|| same().min_by_key(|list| &list.interval.start)).cloned()
+    }
+}
+
+/// The number of all live keys, which each snapshot records. Reading the whole index for it would hold compaction back.
+///
+/// The number of live keys at one revision, relative to an earlier revision. Clones share the count at that earlier
+/// revision, so only the first snapshot or scrape after a restart reads the index.
+#[derive(Debug, Clone, Default)]
+pub(in crate::state) struct KeyTotal {
+    base: Arc<OnceLock<u64>>,
+    change: i64,
+}
+
+impl KeyTotal {
+    /// The total of a state without records.
+    pub(in crate::state) fn zero() -> Self {
+        Self { base: Arc::new(0.into()), change: 0 }
+    }
+
+    /// Counts a record. `existed` says whether its key had a value before, if that is known.
+    pub(in crate::state) fn note(&mut self, change: &Change, existed: Option<bool>) {
+        match existed {
+            Some(existed) => self.change += i64::from(matches!(change, Change::Put { .. })) - i64::from(existed),
+            // Earlier clones keep their base.
+            None => *Arc::make_mut(&mut self.base) = OnceLock::new(),
+        }
+    }
+
+    pub(in crate::state) fn known(&self) -> Option<u64> {
+        self.base.get().map(|base| base.wrapping_add_signed(self.change))
+    }
+
+    /// Calls `count` if the total is not known yet.
+    pub(in crate::state) fn get_or_count(&self, count: impl FnOnce() -> Result<u64, Error>) -> Result<u64, Error> {
+        if let Some(keys) = self.known() {
+            return Ok(keys);
+        }
+        let keys = count()?;
+        self.base.get_or_init(|| keys.wrapping_add_signed(-self.change));
+        Ok(keys)
     }
 }

@@ -6,7 +6,6 @@ mod gaps;
 pub(super) mod history;
 pub(super) mod interval;
 pub(super) mod overlay;
-mod recent_times;
 pub(super) mod record;
 pub(super) mod rows;
 pub(super) mod scan;

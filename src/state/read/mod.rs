@@ -11,7 +11,6 @@ mod read_only;
 pub(super) mod reader;
 pub(super) mod reply_size;
 pub(super) mod restore_rules;
-mod statistics;
 pub(super) mod undo;
 pub(super) mod usage;
 pub(super) mod view;

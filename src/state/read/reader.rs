@@ -1,21 +1,23 @@
-//! The entry point for readers: views of the published state, and its changes by revision.
+//! The entry point for readers: views of the published state, its changes by revision, and its counts for the metrics.
 //!
 //! A reader never sees only a part of what the writer publishes in one step.
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::view::{StateView, ViewError};
+use crate::state::apply::write_counts::{LeaseCounts, WriteCounts};
 use crate::state::command::cost::INLINE_COST_MAX;
 use crate::state::disk::pinned::PinnedState;
 use crate::state::internal::internal_keys::InternalMark;
 use crate::state::internal::leases::{self, Lease};
 use crate::state::mvcc::record::VersionedRecord;
-use crate::state::mvcc::scan::ChangeScan;
+use crate::state::mvcc::scan::{ChangeScan, LiveScan};
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::store::Store;
-use crate::storage::Error;
-use crate::types::{InternalRevision, LeaseId, Revision};
+use crate::storage::{Error, Order};
+use crate::types::{InternalRevision, KeyRange, LeaseId, Revision};
 
 /// Reads the state while it is written. Cheap to clone.
 #[derive(Clone)]
@@ -194,5 +196,53 @@ impl StateReader {
     ) -> Result<Vec<(LeaseId, Option<Lease>)>, Error> {
         let _read_epoch = self.store.read_epoch();
         leases::changes(&self.store, after, to)
+    }
+}
+
+impl Store {
+    /// Only the writer calls it.
+    pub(in crate::state) fn count_leases(&self, LeaseCounts { grants, revocations }: LeaseCounts) {
+        let count = self.lease_count.load(Ordering::Relaxed) + grants;
+        self.lease_count.store(count.saturating_sub(revocations), Ordering::Relaxed);
+    }
+}
+
+impl StateReader {
+    /// The number of leases. Does not read the disk.
+    pub(crate) fn lease_count(&self) -> u64 {
+        self.store.lease_count.load(Ordering::Relaxed)
+    }
+
+    /// The writes that were applied since the last call.
+    pub(crate) fn take_write_counts(&self) -> WriteCounts {
+        std::mem::take(&mut *self.store.write_counts.lock())
+    }
+
+    /// The number of live keys, if it is known. Does not read the disk.
+    pub(crate) fn key_total(&self) -> Option<u64> {
+        self.store.users.layers().total.known()
+    }
+
+    /// Makes [`Self::key_total`] known, unless it is cancelled or an entry is only partly applied. Blocks on the disk.
+    pub(crate) fn count_key_total(&self, is_cancelled: impl Fn() -> bool) -> Result<(), Error> {
+        let _read_epoch = self.store.read_epoch();
+        // The total belongs to this revision only between two entries.
+        let boundary = self.store.boundary.lock();
+        let revision = boundary.revision;
+        let total = self.store.users.layers().total.clone();
+        if total.known().is_some() || !self.store.can_freeze() {
+            return Ok(());
+        }
+        drop(boundary);
+        let range = KeyRange::all();
+        let mut keys = 0;
+        let mut scan = LiveScan::new(&self.store.users, &range, revision, Order::Ascending, usize::MAX);
+        while scan.next()?.is_some() {
+            if is_cancelled() {
+                return Ok(());
+            }
+            keys += 1;
+        }
+        total.get_or_count(|| Ok(keys)).map(drop)
     }
 }

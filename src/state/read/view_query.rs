@@ -1,5 +1,4 @@
-//! Queries and read-only transactions on a pinned view, with the results that they would have in the log (`query`,
-//! `compare`).
+//! Queries and read-only transactions on a pinned view, with the results that they would have in the log (`query`).
 //!
 //! The replicated limits of a transaction do not apply here. Instead the caller limits memory and time, with a
 //! [`QueryBudget`].

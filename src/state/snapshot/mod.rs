@@ -21,7 +21,6 @@ mod reader;
 mod references;
 mod scrub;
 mod shared;
-mod tables;
 mod totals;
 mod writer;
 
@@ -40,11 +39,11 @@ pub use error::{SnapshotError, WriteError};
 pub(crate) use export::{export, export_bytes_estimate, export_bytes_max, export_summary};
 pub(super) use format::SHARED_BLOCK_BYTES_MAX;
 pub use format::{BLOCK_BYTES_MAX, BLOCK_TARGET_BYTES, FORMAT_VERSION, HEADER_BYTES_MAX};
+pub(crate) use reader::InternalTables;
 pub use reader::{SnapshotReader, inspect, verify, verify_stream};
 pub(crate) use references::{ValueFolder, folder_index};
 pub(crate) use scrub::SnapshotScrub;
 pub(crate) use shared::SharedWriter;
-pub(crate) use tables::InternalTables;
 pub use writer::write;
 pub(crate) use writer::write_temporary;
 

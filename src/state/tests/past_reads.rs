@@ -55,6 +55,16 @@ fn run_with_past_reads(harness: &mut Harness, mut txn: Txn, request: Option<Requ
     (outcome, harness.engine.rows_read() - before)
 }
 
+fn stored_response(harness: &Harness, name: &str) -> Option<(WallTime, TxnReply)> {
+    harness
+        .machine
+        .reader()
+        .view()
+        .stored_response_for(&Users::default(), &Principal::Anonymous, name)
+        .unwrap()
+        .unwrap()
+}
+
 fn request(name: impl ToString) -> Option<RequestId> {
     Some(RequestId::new(name.to_string(), 7))
 }
@@ -90,7 +100,7 @@ fn past_ranges_are_read_before_apply(request: fn(usize) -> Option<RequestId>) {
         let txn = choose(number % 2 == 0, [vec![put_op("q/new", "v")], used].concat(), unused);
         let (outcome, rows) = run_with_past_reads(&mut split, txn.clone(), request(number));
         assert_eq!(outcome, plain.run(Command { request: request(number), ..command(txn) }), "case {number}");
-        let stored = |harness: &Harness| harness.machine.reader().view().stored_response(&number.to_string()).unwrap();
+        let stored = |harness: &Harness| stored_response(harness, &number.to_string());
         assert_eq!(stored(&split), stored(&plain), "case {number}");
         assert_eq!(outcome.is_ok(), number < 3, "case {number}: {outcome:?}");
         assert!(rows < DELETED / 4, "case {number}: {rows} rows");

@@ -1,20 +1,24 @@
-//! Reads rows from pages and their pending writes.
+//! Reads rows from pages, their cache and their pending writes.
 //!
 //! The index is not locked while a page is loaded, so the writer may replace it meanwhile. The writer changes the index
 //! before it changes sled. A page that does not match its checksum is therefore either no longer in the index, or
 //! corrupt.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::{RwLock, RwLockReadGuard};
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
 
-use super::cache::EngineCache;
-use super::index::{PageIndex, PageRef};
-use super::page::Page;
+use super::index::{PageId, PageIndex, PageRef};
+use super::page::{PAGE_BYTES_MAX, Page};
 use super::pieces::PieceStore;
 use crate::host::page_cache;
 use crate::storage::engine::{self, Error, Order, Scan};
+use crate::storage::sled::SledConfig;
 
 /// The state that readers share with the writer.
 pub(super) struct PageReader {
@@ -112,5 +116,65 @@ impl PageReader {
             }
             edge = next;
         }
+    }
+}
+
+/// Pending writes get `SledConfig::cache_bytes` divided by this. The rest caches pages.
+pub(super) const PENDING_DIVISOR: usize = 5;
+
+/// Weighs a page by its memory, including what the allocator rounds up.
+#[derive(Clone)]
+struct PageWeighter;
+
+impl Weighter<(u64, PageId), Page> for PageWeighter {
+    fn weight(&self, _: &(u64, PageId), page: &Page) -> u64 {
+        (page.0.len() + page.0.len() / 8 + 128) as u64
+    }
+}
+
+/// The cache of pages, by their engine and their id. Clones share the memory, so that loading a snapshot beside the old
+/// state does not double it.
+#[derive(Debug, Clone)]
+pub(crate) struct SharedCache(Arc<Cache<(u64, PageId), Page, PageWeighter>>);
+
+impl SharedCache {
+    pub(crate) fn new(config: &SledConfig) -> Self {
+        let bytes = config.cache_bytes - config.cache_bytes / PENDING_DIVISOR;
+        Self(Arc::new(Cache::with_weighter((bytes / PAGE_BYTES_MAX).max(1), bytes as u64, PageWeighter)))
+    }
+}
+
+/// One engine's pages in a [`SharedCache`].
+pub(super) struct EngineCache {
+    shared: SharedCache,
+    engine: u64,
+}
+
+impl EngineCache {
+    pub(super) fn new(shared: SharedCache) -> Self {
+        static NEXT_ENGINE: AtomicU64 = AtomicU64::new(0);
+        Self { shared, engine: NEXT_ENGINE.fetch_add(1, Ordering::Relaxed) }
+    }
+
+    pub(super) fn get(&self, id: PageId) -> Option<Page> {
+        self.shared.0.get(&(self.engine, id))
+    }
+
+    pub(super) fn insert(&self, id: PageId, page: Page) {
+        self.shared.0.insert((self.engine, id), page);
+    }
+
+    pub(super) fn remove(&self, id: PageId) {
+        self.shared.0.remove(&(self.engine, id));
+    }
+
+    pub(super) fn clear(&self) {
+        self.shared.0.retain(|(engine, _), _| *engine != self.engine);
+    }
+}
+
+impl Drop for EngineCache {
+    fn drop(&mut self) {
+        self.clear();
     }
 }

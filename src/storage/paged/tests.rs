@@ -432,7 +432,7 @@ fn corrupt_metadata_never_makes_a_direct_read_return_a_wrong_row() {
 #[test]
 fn the_stored_format_is_stable() {
     assert_eq!(page::encode(&[(b"a", b"one"), (b"bc", b"")]), b"\x01aone\x02bc\0\0\x05\0\x02\0");
-    let writes = pending::PendingWrites::of(&[(b"a", Some(b"two")), (b"bc", None)]);
+    let writes = index::PendingWrites::of(&[(b"a", Some(b"two")), (b"bc", None)]);
     let meta = index::PageMeta { number: 7, bytes: 14, rows: 2, checksum: 300 };
     let records = (
         journal::JournalRecord::Page { meta, lower_bound: b"a" },

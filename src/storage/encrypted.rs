@@ -6,15 +6,20 @@
 //! | key in sled | value, encrypted, in pieces of which the last is shorter |
 //! |---|---|
 //! | `"f" number (8) piece (4)` | the lower bound of a page; the first page has the empty one |
-//! | `"p" number (8) piece (4)` | the page (`page`) |
+//! | `"p" number (8) piece (4)` | the page |
 //!
 //! A batch may need several sled batches. It is still atomic, because no flush comes between them and sled makes
 //! everything between two flushes durable as one unit.
 //!
 //! A page decrypts only under its own number and between its lower bounds, so a changed, moved or removed page gives
 //! [`Error::Damaged`]. An earlier version of the same page is not detected.
-
-mod page;
+//!
+//! ```text
+//! page: rows in the order of their keys;   row: length of the key (4) | length of the value (4) | key | value
+//! ```
+//!
+//! A page has at most [`PAGE_BYTES_MAX`], unless it is a single row. Pages are authenticated when they are decrypted,
+//! so they are not checked again.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
@@ -26,7 +31,6 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::Cache;
 
-use self::page::{PAGE_BYTES_MAX, PAGE_BYTES_MIN, Rows};
 use super::encrypted_values::EncryptedValues;
 use super::engine::{self, BATCH_OPERATIONS_MAX, Batch, Engine, Error, Order, Scan, Write};
 use super::sled::{RowEngine, SledConfig};
@@ -96,7 +100,7 @@ fn page_context(number: u64, lower_bound: &[u8], end: Option<&Bytes>) -> Vec<u8>
 
 impl LoadedPage {
     fn with_rows(self) -> (Self, Rows) {
-        let rows = page::rows(&self.page).map(|(key, value)| (self.page.slice_ref(key), self.page.slice_ref(value)));
+        let rows = rows(&self.page).map(|(key, value)| (self.page.slice_ref(key), self.page.slice_ref(value)));
         let rows = rows.collect();
         (self, rows)
     }
@@ -213,7 +217,7 @@ impl EncryptedRowEngine {
         let mut changed = self.changed(batch)?;
         let mut plan = CommitPlan::default();
         while let Some((found, mut rows)) = changed.pop() {
-            let is_small = !found.lower_bound.is_empty() && page::bytes_of(&rows) < PAGE_BYTES_MIN;
+            let is_small = !found.lower_bound.is_empty() && bytes_of(&rows) < PAGE_BYTES_MIN;
             let Some(number) = found.number.filter(|_| is_small) else {
                 self.rewrite(&found, &rows, next, &mut plan);
                 continue;
@@ -234,7 +238,7 @@ impl EncryptedRowEngine {
 
     /// Replaces a page with as many pages as `rows` need.
     fn rewrite(&self, found: &LoadedPage, rows: &Rows, next: &mut u64, plan: &mut CommitPlan) {
-        let mut pages = page::split(found.lower_bound.clone(), rows).into_iter().peekable();
+        let mut pages = split(found.lower_bound.clone(), rows).into_iter().peekable();
         let mut own = found.number;
         while let Some((lower_bound, page)) = pages.next() {
             let number = if let Some(number) = own.take() {
@@ -270,7 +274,7 @@ impl Engine for EncryptedRowEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let LoadedPage { page, .. } = self.find(Included(key))?;
         // A copy, because a caller that keeps the value would otherwise keep its whole page.
-        Ok(page::rows(&page).find(|row| row.0 == key).map(|(_, value)| Bytes::copy_from_slice(value)))
+        Ok(rows(&page).find(|row| row.0 == key).map(|(_, value)| Bytes::copy_from_slice(value)))
     }
 
     fn scan(&self, scan: Scan<'_>) -> Result<Vec<(Bytes, Bytes)>, Error> {
@@ -290,7 +294,7 @@ impl Engine for EncryptedRowEngine {
                 (Order::Descending, _) => left.1,
             })?;
             let mut rows: Vec<_> =
-                page::rows(&found.page).filter(|row| RangeBounds::<[u8]>::contains(&left, row.0)).collect();
+                rows(&found.page).filter(|row| RangeBounds::<[u8]>::contains(&left, row.0)).collect();
             if scan.order == Order::Descending {
                 rows.reverse();
             }
@@ -339,4 +343,56 @@ impl Engine for EncryptedRowEngine {
     fn values(&self) -> Option<&dyn Values> {
         Some(&self.values)
     }
+}
+
+/// The size limit of a page. Larger pages slow down reads, which decrypt a whole page; smaller ones need more memory,
+/// about 100 bytes each. An encrypted page of this size fits in four sled values.
+const PAGE_BYTES_MAX: usize = 3_800;
+
+/// A smaller page is merged into the previous one.
+const PAGE_BYTES_MIN: usize = PAGE_BYTES_MAX / 4;
+
+const LENGTHS_BYTES: usize = 8;
+
+/// The rows of a page while they are changed.
+type Rows = BTreeMap<Bytes, Bytes>;
+
+/// Keys and values of a page, in order.
+fn rows(mut page: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    std::iter::from_fn(move || {
+        let (key_len, rest) = page.split_first_chunk()?;
+        let (value_len, rest) = rest.split_first_chunk()?;
+        let (key, rest) = rest.split_at_checked(u32::from_be_bytes(*key_len) as usize)?;
+        let (value, rest) = rest.split_at_checked(u32::from_be_bytes(*value_len) as usize)?;
+        page = rest;
+        Some((key, value))
+    })
+}
+
+/// The encoded size of the rows.
+fn bytes_of(rows: &Rows) -> usize {
+    rows.iter().map(|(key, value)| LENGTHS_BYTES + key.len() + value.len()).sum()
+}
+
+/// Splits rows into one or more pages of similar size. Returns each with its lower bound; the first keeps its own.
+fn split(mut lower_bound: Bytes, rows: &Rows) -> Vec<(Bytes, Bytes)> {
+    let total = bytes_of(rows);
+    let even = total.div_ceil(total.div_ceil(PAGE_BYTES_MAX).max(1));
+    let mut pages = Vec::new();
+    let mut page = Vec::with_capacity(PAGE_BYTES_MAX);
+    for (key, value) in rows {
+        let is_full = page.len() >= even || page.len() + LENGTHS_BYTES + key.len() + value.len() > PAGE_BYTES_MAX;
+        if is_full && !page.is_empty() {
+            pages.push((
+                std::mem::replace(&mut lower_bound, Bytes::copy_from_slice(key)),
+                Bytes::copy_from_slice(&page),
+            ));
+            page.clear();
+        }
+        for part in [&(key.len() as u32).to_be_bytes()[..], &(value.len() as u32).to_be_bytes(), key, value] {
+            page.extend_from_slice(part);
+        }
+    }
+    pages.push((lower_bound, Bytes::copy_from_slice(&page)));
+    pages
 }

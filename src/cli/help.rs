@@ -37,7 +37,7 @@ pub(super) const COMMON_OPTIONS: &[(&str, &str)] = &[
     ("quorate recover", "data-dir as-new-cluster fence-witness from name peer-addr client-url identity config yes"),
     ("quorate node recover", "identity to-time to-revision fence-witness rehearse cluster config yes"),
     ("quorate migrate", "from check retire-etcd follow data-dir name peer-addr client-url config"),
-    ("quorate import", "prefix format existing dry-run follow source-prefix"),
+    ("quorate import", "prefix format encoding existing dry-run follow source-prefix"),
     ("quorate sync add", "from to data copy-users period remote-token-file remote-cacert changes-only secret-file"),
 ];
 

@@ -29,7 +29,7 @@ pub(crate) fn read(path: &Path) -> Result<String, SecretError> {
     Ok(unquote(&read_with_quotes(path)?).to_owned())
 }
 
-/// The secret with its quotes, if it has any. Peers that run an earlier release may still expect this form.
+/// The secret with its quotes, if it has any. They may be part of a password.
 pub(crate) fn read_with_quotes(path: &Path) -> Result<String, SecretError> {
     Ok(read_text(path)?.trim().to_owned())
 }

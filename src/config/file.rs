@@ -82,8 +82,6 @@ pub(crate) fn syntax_hint(line: &str, error: &str) -> Option<&'static str> {
         Some("the line has a no-break space or another special space; replace it with a plain one")
     } else if setting.contains(invisible::is_zero_width) {
         Some("the line has an invisible character, such as a zero-width space; retype it")
-    } else if line.contains('\0') {
-        Some("part of the line is probably in UTF-16; save the whole file as UTF-8")
     } else if setting.trim_start().starts_with(';') || setting.trim_start().starts_with("//") {
         Some("only # begins a comment")
     } else if setting.contains(['“', '”', '‘', '’']) {

@@ -96,7 +96,7 @@ impl MasterKeys {
     /// # Errors
     /// A message with the number of the invalid line, or that there is no key.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let text = text::read_in_part(bytes).replace("\r\n", "\n");
+        let text = text::read(bytes).map_err(|error| format!("{error}; {KEY_FORMAT}"))?.replace("\r\n", "\n");
         let is_separator = |character: char| invisible::is_blank(character) || ",\"'".contains(character);
         let mut keys = Vec::new();
         for (at, line) in text.split(['\n', '\r']).enumerate() {

@@ -30,8 +30,6 @@ const UNSUPPORTED: &[(&[u8], &str)] = &[
     (b"BZh91AY&SY", "this file is compressed with bzip2; use 'bzip2 -dc FILE | quorate import -'"),
     (GZIP_MAGIC, "this file is compressed twice; use 'gzip -dc FILE | quorate import -'"),
     (b"SQLite format 3\0", "this is an SQLite database; export the table as CSV"),
-    (b"\xff\xfe\0\0", "the text is in UTF-32; save it as UTF-8"),
-    (b"\0\0\xfe\xff", "the text is in UTF-32; save it as UTF-8"),
 ];
 
 /// Parses the content of the file `name`. `Err` means that the file as a whole is unreadable or ambiguous.
@@ -44,7 +42,9 @@ pub(crate) fn parse(name: &str, bytes: Vec<u8>, options: ReadOptions) -> Result<
     let mut parsed = if bbolt::is_database(&bytes) {
         options.selection.require_none()?;
         if options != ReadOptions::default() {
-            return Err("this is an etcd snapshot; import it without --format, --separator and --header".to_owned());
+            return Err(
+                "this is an etcd snapshot; import it without --format, --encoding, --separator and --header".to_owned()
+            );
         }
         let etcd_snapshot::Snapshot { pairs, leased } = etcd_snapshot::read(&bytes.into())?;
         let mut parsed = Parsed { pairs, ..Parsed::new("an etcd snapshot") };
@@ -122,6 +122,14 @@ mod tests {
         let snapshot = include_bytes!("../../tests/manual/etcd.db.gz").to_vec();
         let parsed = parse("etcd.db.gz", snapshot, ReadOptions::default()).unwrap();
         assert_eq!((parsed.pairs.len(), &parsed.pairs[0].value[..]), (1, &b"3"[..]));
+    }
+
+    #[test]
+    fn an_encoding_applies_to_the_content_of_gzip_and_not_to_a_snapshot() {
+        let options = ReadOptions { encoding: Some(encoding_rs::WINDOWS_1252), ..ReadOptions::default() };
+        assert_eq!(parse("a.env.gz", gzip(b"A=\xfc"), options.clone()).unwrap().pairs[0].value, "ü");
+        let snapshot = include_bytes!("../../tests/manual/etcd.db.gz").to_vec();
+        assert!(parse("etcd.db.gz", snapshot, options).unwrap_err().contains("--encoding"));
     }
 
     #[test]

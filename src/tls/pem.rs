@@ -1,4 +1,4 @@
-//! Certificates and keys in PEM files, as people save them: with a byte order mark, in UTF-16, with spaces around lines, all on one
+//! Certificates and keys in PEM files, as people save them: with a byte order mark, with spaces around lines, all on one
 //! line, several in one file.
 //!
 //! An error names the file and the problem, and never quotes the content. The blocks are split here because rustls needs exact line
@@ -65,12 +65,13 @@ pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, InvalidValue> {
 /// The text of a file, with every kind of line end as `\n`.
 pub(super) fn read(path: &Path) -> Result<String, InvalidValue> {
     let bytes = read_bytes(path)?;
-    let text = text::read_in_part(&bytes);
-    if !text.contains(BEGIN)
+    let text = text::read(&bytes);
+    if !text.as_ref().is_ok_and(|text| text.contains(BEGIN))
         && let Some((format, command)) = other_format(&bytes)
     {
         return Err(file_error(path, format!("it is {format}; convert it to PEM: {command}")));
     }
+    let text = text.map_err(|error| file_error(path, error))?;
     // JSON and environment files escape line ends.
     Ok(text.replace("\\r", "\n").replace("\\n", "\n").replace('\r', "\n"))
 }
@@ -221,7 +222,10 @@ pub(super) fn trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static>>, I
 /// The revocation lists of a PEM file. Any other file is returned whole, because etcd reads its list in DER.
 pub(super) fn revocation_lists(path: &Path) -> Result<Vec<Vec<u8>>, InvalidValue> {
     let bytes = read_bytes(path)?;
-    let text = text::read_in_part(&bytes).replace('\r', "\n");
+    let text = match text::read(&bytes).map(|text| text.replace('\r', "\n")) {
+        Err(_) if bytes.starts_with(&[SEQUENCE]) => return Ok(vec![bytes]),
+        text => text.map_err(|error| file_error(path, error))?,
+    };
     let lists: Result<Vec<_>, _> =
         blocks(&text).iter().filter(|block| block.label == "X509 CRL").map(Block::decode).collect();
     let lists = lists.map_err(|why| file_error(path, format!("a revocation list is corrupt: {why}")))?;
@@ -250,14 +254,13 @@ mod tests {
         let certificate = certificates(&path).unwrap();
         let key_ = key(&path).unwrap();
         let utf16: Vec<u8> = [0xFEFF].into_iter().chain(clean.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-        let texts: [Vec<u8>; 13] = [
+        let texts: [Vec<u8>; 12] = [
             clean.replace('\n', " ").into(),
             clean.replace('\n', "").into(),
             format!("\"{}\"", clean.replace('\n', "\\n")).into(),
             format!("subject=CN = n1\n{clean}").replace('\n', " ").into(),
             format!("{}\u{feff}{}", issued.key, issued.certificate).into(),
             format!("{}{}", issued.key.trim_end(), issued.certificate).into(),
-            [&b"friendlyName: m\xFCller\n"[..], clean.as_bytes()].concat(),
             clean.replace('\n', "\r\n").into(),
             clean.replace('\n', "\r").into(),
             format!("\u{feff}{clean}").into(),
@@ -288,6 +291,8 @@ mod tests {
             .unwrap();
         assert!(error_of(issued.key.as_bytes(), a_certificate).ends_with("no certificate; it holds only: PRIVATE KEY"));
         assert!(error_of(issued.certificate.as_bytes(), a_key).ends_with("no private key; it holds only: CERTIFICATE"));
+        let latin1 = [&b"Bag Attributes\nfriendlyName: m\xFCller\n"[..], issued.key.as_bytes()].concat();
+        assert!(error_of(&latin1, a_key).contains("line 2 has a character that is not in UTF-8; save it as UTF-8"));
         assert!(error_of(b"", a_key).contains("nothing in PEM form"));
         assert!(error_of(&[0x30, 0x82, 1, 2], a_certificate).contains("openssl x509 -inform der"));
         let locked = "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIIB\n-----END ENCRYPTED PRIVATE KEY-----\n";

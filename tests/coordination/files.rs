@@ -176,6 +176,27 @@ async fn a_folder_is_imported_and_the_file_extension_selects_the_export_format()
 }
 
 #[apply(concurrent_test!)]
+async fn a_file_that_is_not_utf8_is_imported_only_with_its_encoding() {
+    let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
+    let (http, folder) = (Http::new(&node.url), folder.path());
+    std::fs::write(folder.join("a.properties"), b"a=1\ncity=Z\xfcrich\n").unwrap();
+    for (line, message) in [
+        ("import a.properties", "line 2 has a character that is not in UTF-8"),
+        ("import a.properties", "import --encoding"),
+        ("import a.properties --encoding utf-32", "convert other encodings"),
+        ("import . --encoding latin1", "--encoding does not apply"),
+        (&format!("import {} --encoding latin1", node.url), "--encoding does not apply"),
+    ] {
+        let (code, _, stderr) = run_cli(&node.url, folder, &Vec::from_iter(line.split(' '))).await;
+        assert!(code == Some(2) && stderr.contains(message), "{line}: {stderr}");
+    }
+    assert!(pairs(&http, "").await.is_empty());
+    let (code, _, stderr) = run_cli(&node.url, folder, &["import", "a.properties", "--encoding", "ISO-8859-1"]).await;
+    assert_eq!(code, Some(0), "{stderr}");
+    assert_eq!(pairs(&http, "city").await[0].1, "Zürich");
+}
+
+#[apply(concurrent_test!)]
 async fn export_and_import_make_a_leased_key_permanent_only_on_request() {
     let (node, folder) = (support::single_node().await, tempfile::tempdir().unwrap());
     let (http, folder) = (Http::new(&node.url), folder.path());

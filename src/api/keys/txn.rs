@@ -109,23 +109,24 @@ mod tests {
 
     #[test]
     fn a_malformed_transaction_is_refused_with_line_and_column() {
-        for body in ["", "[]", "{", "null", "{\"success\":{}}", "{} {}", "{\"success\":[],\"success\":[]}", "\u{0}"] {
+        for body in ["", "[]", "{", "null", "{\"success\":{}}", "{} {}", "{\"success\":[],\"success\":[]}"] {
             let refused = parse(&Bytes::from(body), 100).unwrap_err();
             assert!(refused.detail.contains("line 1 column"), "{body}: {refused}");
         }
+        assert!(parse(&Bytes::from("\u{0}"), 100).unwrap_err().detail.contains("line 1 has a NUL character"));
         let deep = "[".repeat(100_000);
         assert!(parse(&Bytes::from(format!("{{\"success\":{deep}")), 100).is_err());
         assert_eq!(parse(&Bytes::from("{}"), 100), Ok(Txn::default()));
     }
 
     #[test]
-    fn a_transaction_may_be_utf16_or_have_a_byte_order_mark() {
+    fn a_transaction_is_in_utf8_or_has_a_byte_order_mark() {
         let text = r#"{"success":[{"delete":{"key":"grüße"}}]}"#;
         let plain = parse(&Bytes::from(text), 100).unwrap();
         let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Bytes>();
         let marked = format!("\u{feff}{text}");
         assert_eq!(parse(&utf16(&marked), 100).as_ref(), Ok(&plain));
         assert_eq!(parse(&Bytes::from(marked), 100).as_ref(), Ok(&plain));
-        assert_eq!(parse(&utf16(text), 100).as_ref(), Ok(&plain));
+        assert!(format!("{:?}", parse(&utf16(text), 100)).contains("line 1 has a"));
     }
 }

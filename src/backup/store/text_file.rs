@@ -1,6 +1,6 @@
 //! Reads small hand-edited files: credentials and private keys.
 //!
-//! Tolerates what editors, shells and Windows add: UTF-16, a byte order mark, any kind of quotation marks, a comment
+//! Tolerates what editors, shells and Windows add: a byte order mark, any kind of quotation marks, a comment
 //! after a value, and a trailing `;`. Anything else is an error and never becomes part of a value.
 
 use std::io::{self, Read};
@@ -15,7 +15,7 @@ const SINGLE_QUOTES: [char; 5] = ['\'', '‘', '’', '‚', '‛'];
 /// Reads a text file of at most `bytes_max` bytes.
 ///
 /// # Errors
-/// It can't be read, or is larger.
+/// It can't be read, is larger, or is not text.
 pub(in crate::backup) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     read_from(std::fs::File::open(path)?, bytes_max)
 }
@@ -27,8 +27,7 @@ pub(in crate::backup) fn read_from(source: impl Read, bytes_max: u64) -> io::Res
     if bytes.len() as u64 > bytes_max {
         return Err(io::Error::other(format!("it has more than {bytes_max} bytes, so it is probably the wrong file")));
     }
-    // `value` rejects invalid bytes later, so that comments can have any encoding.
-    Ok(text::read_in_part(&bytes).replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(text::read(&bytes).map_err(io::Error::other)?.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Whether a line is blank or a comment.
@@ -43,16 +42,10 @@ pub(in crate::backup) fn is_comment(line: &str) -> bool {
 /// Why the value is invalid. The message does not contain it.
 pub(in crate::backup) fn value(text: &str) -> Result<&str, &'static str> {
     let text = text.trim_matches(is_blank);
-    let value = match [&DOUBLE_QUOTES[..], &SINGLE_QUOTES[..]].into_iter().find(|quotes| text.starts_with(*quotes)) {
-        Some(quotes) => {
-            quoted(text, quotes).ok_or("its quotation mark is not closed, or text follows the closing one")?
-        }
-        None => unquoted(text),
-    };
-    if value.contains('\u{FFFD}') {
-        return Err("it is not UTF-8; save the file as UTF-8");
+    match [&DOUBLE_QUOTES[..], &SINGLE_QUOTES[..]].into_iter().find(|quotes| text.starts_with(*quotes)) {
+        Some(quotes) => quoted(text, quotes).ok_or("its quotation mark is not closed, or text follows the closing one"),
+        None => Ok(unquoted(text)),
     }
-    Ok(value)
 }
 
 fn quoted<'a>(text: &'a str, quotes: &[char]) -> Option<&'a str> {
@@ -108,7 +101,7 @@ mod tests {
         ] {
             assert_eq!(value(text), Ok(expected), "{text}");
         }
-        for text in ["\"a", "'", "\"a\" b", "“a'", "a\u{FFFD}"] {
+        for text in ["\"a", "'", "\"a\" b", "“a'"] {
             value(text).expect_err(text);
         }
     }
@@ -119,19 +112,22 @@ mod tests {
         let path = folder.path().join("file");
         let utf16 =
             |mark: &str, of: fn(u16) -> [u8; 2]| format!("{mark}one\r\ntwo\r\n").encode_utf16().flat_map(of).collect();
-        let files: [Vec<u8>; 7] = [
+        let files: [Vec<u8>; 5] = [
             b"one\ntwo\n".to_vec(),
             b"one\rtwo\r".to_vec(),
             "\u{FEFF}one\r\ntwo\r\n".into(),
             utf16("\u{FEFF}", u16::to_le_bytes),
             utf16("\u{FEFF}", u16::to_be_bytes),
-            utf16("", u16::to_le_bytes),
-            utf16("", u16::to_be_bytes),
         ];
         for bytes in files {
             std::fs::write(&path, &bytes).unwrap();
             assert_eq!(read(&path, 100).unwrap(), "one\ntwo\n", "{bytes:?}");
             assert!(read(&path, 3).unwrap_err().to_string().contains("more than 3 bytes"));
+        }
+        for (bytes, line) in [(utf16("", u16::to_le_bytes), "line 1 "), (b"one\n# \xFC\n".to_vec(), "line 2 ")] {
+            std::fs::write(&path, &bytes).unwrap();
+            let error = read(&path, 100).unwrap_err().to_string();
+            assert!(error.starts_with(line) && error.contains("save it as UTF-8"), "{error}");
         }
     }
 }

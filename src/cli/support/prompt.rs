@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, IsTerminal as _};
 
 use crate::cli::{Failure, terminal};
+use crate::codec::text;
 
 /// Asks for a password at a terminal, and otherwise reads the first line of standard input.
 pub(in crate::cli) fn password(question: &str) -> Result<String, Failure> {
@@ -16,9 +17,10 @@ pub(in crate::cli) fn optional_password(question: &str) -> Result<Option<String>
     if io::stdin().is_terminal() {
         return terminal::read_password(question).map(Some).map_err(unreadable);
     }
-    let mut line = String::new();
-    io::stdin().lock().read_line(&mut line).map_err(unreadable)?;
-    Ok((!line.is_empty()).then(|| line.trim_end_matches(['\r', '\n']).trim_start_matches('\u{feff}').to_owned()))
+    let mut line = Vec::new();
+    io::stdin().lock().read_until(b'\n', &mut line).map_err(unreadable)?;
+    let password = text::read(&line).map_err(|error| unreadable(io::Error::other(error)))?;
+    Ok((!line.is_empty()).then(|| password.trim_end_matches(['\r', '\n']).to_owned()))
 }
 
 /// Fails if nobody could answer [`ask`].

@@ -7,6 +7,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
+use encoding_rs::Encoding;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
@@ -50,6 +51,10 @@ pub(in crate::cli) struct Import {
     /// File format [default: detected from the file name and the content]
     #[arg(long, value_name = "FORMAT", value_enum)]
     format: Option<FormatName>,
+    /// Character encoding of the file, such as windows-1252, iso-8859-1, shift_jis or utf-16le [default: UTF-8, or that
+    /// of a byte order mark]
+    #[arg(long, value_name = "LABEL", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
     /// Column separator of a table: one character, or 'tab' [default: detected]
     #[arg(long, value_name = "CHARACTER", value_parser = parse_separator)]
     separator: Option<char>,
@@ -77,6 +82,13 @@ pub(in crate::cli) struct Import {
     encryption: EncryptionArg,
     #[command(flatten)]
     running: EtcdArgs,
+}
+
+fn parse_encoding(label: &str) -> Result<&'static Encoding, &'static str> {
+    Encoding::for_label_no_replacement(label.as_bytes()).ok_or(
+        "expected a label of the WHATWG Encoding Standard, such as windows-1252, iso-8859-1, shift_jis or utf-16le; \
+         convert other encodings, such as UTF-32, with 'iconv -t UTF-8'",
+    )
 }
 
 fn parse_separator(text: &str) -> Result<char, &'static str> {
@@ -165,6 +177,11 @@ impl Import {
         }
         if is_url(&name) || self.file.is_dir() {
             self.selection().require_none().map_err(Failure::usage)?;
+            if self.encoding.is_some() {
+                return Err(Failure::usage(
+                    "values from a folder or from etcd are imported as bytes, so --encoding does not apply; leave it out",
+                ));
+            }
         }
         let mut source = if is_url(&name) { Some(self.running.open(&name).await?) } else { None };
         let mut parsed = Parsed::default();
@@ -241,7 +258,12 @@ impl Import {
             return Err("unsupported URL; give a file, or the http:// or https:// URL of an etcd".to_owned());
         }
         let table = TableOptions { separator: self.separator, header: self.header };
-        let options = ReadOptions { format: self.format.map(Into::into), table, selection: self.selection() };
+        let options = ReadOptions {
+            format: self.format.map(Into::into),
+            encoding: self.encoding,
+            table,
+            selection: self.selection(),
+        };
         let bytes = if self.file == Path::new("-") {
             let mut bytes = Vec::new();
             std::io::stdin().lock().read_to_end(&mut bytes).map(|_| bytes)

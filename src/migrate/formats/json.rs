@@ -7,7 +7,6 @@ use serde::Deserialize;
 use serde::de::{Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::names::NUL_ERROR;
 use super::offset;
 use super::tree::{DEPTH_MAX, LineIndex, Node, TreeError, Value};
 use crate::codec::invisible::{describe, is_invisible};
@@ -63,7 +62,6 @@ fn syntax_error(text: &str, part: &str, error: &serde_json::Error) -> TreeError 
         Some(character) if is_invisible(character) && !error.is_eof() => {
             &format!("JSON does not allow {} here; remove it", describe(character))
         }
-        Some('\0') => NUL_ERROR,
         Some(';') if before.trim_end_matches([' ', '\t']).chars().next_back().is_none_or(|last| last == '\n') => {
             "JSON does not allow comments; remove this one"
         }

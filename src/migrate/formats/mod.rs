@@ -26,6 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 pub(crate) use detect::{format_of_name, is_gzip_name};
+use encoding_rs::Encoding;
 pub(super) use names::warn_of_suspect_file_names;
 pub(crate) use profiles::Selection;
 pub(crate) use table::{Header, TableOptions};
@@ -63,10 +64,12 @@ impl Format {
     }
 }
 
-/// The user's choices for reading a file. Anything left open is detected.
+/// The user's choices for reading a file. An open format or dialect is detected.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ReadOptions {
     pub(crate) format: Option<Format>,
+    /// `None` means UTF-8, or the encoding of a byte order mark.
+    pub(crate) encoding: Option<&'static Encoding>,
     pub(crate) table: TableOptions,
     pub(crate) selection: Selection,
 }

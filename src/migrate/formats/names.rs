@@ -6,7 +6,7 @@ use crate::codec::invisible::{describe, is_invisible, is_zero_width};
 
 /// The error for a NUL where a format has no use for one.
 pub(super) const NUL_ERROR: &str =
-    "the line has a NUL character, so part of it is probably in UTF-16; save the whole file as UTF-8";
+    "the line has a NUL character, as in UTF-16; save the file as UTF-8, or check 'import --encoding'";
 
 /// Whether a line begins like a comment in an INI file or in C.
 pub(super) fn is_foreign_comment(line: &str) -> bool {

@@ -26,19 +26,6 @@ fn first_column(line: &str) -> usize {
     line.len() - trim_start(line).len() + 1
 }
 
-/// Decodes ISO 8859-1, the format's own encoding. `None` if the bytes show that they are in another one.
-pub(super) fn decode_latin1(bytes: &[u8]) -> Option<String> {
-    // The bytes 0x80 to 0x9F are control characters in ISO 8859-1, but letters and signs in Windows code pages and in
-    // UTF-8.
-    let has_controls = |line: &[u8]| line.iter().any(|byte| (0x80..=0x9f).contains(byte));
-    // Text in ISO 8859-1 is hardly ever valid UTF-8, so such a line means that the file mixes both.
-    let is_utf8 = |line: &[u8]| !line.is_ascii() && str::from_utf8(line).is_ok();
-    let is_comment = |line: &[u8]| matches!(line.trim_ascii_start(), [b'#' | b'!', ..]);
-    let mut lines = bytes.split(|byte| b"\n\r".contains(byte));
-    let has_foreign = lines.any(|line| !is_comment(line) && (has_controls(line) || is_utf8(line)));
-    (!has_foreign && !bytes.starts_with("\u{feff}".as_bytes())).then(|| bytes.iter().copied().map(char::from).collect())
-}
-
 /// Reads text whose lines end with LF.
 pub(super) fn read(text: &str, selection: &Selection) -> Result<Parsed, String> {
     if let Some(index) = text.lines().position(|line| line.contains('\0')) {

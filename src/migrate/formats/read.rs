@@ -2,40 +2,39 @@
 
 use std::borrow::Cow;
 
-use super::detect::{detect_format, format_of_name};
+use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE};
+
+use super::detect::detect_format;
 use super::documents::{self, Layout};
 use super::names::{is_foreign_comment, warn_of_suspect_pairs};
 use super::tree::{LineIndex, TreeError};
 use super::{Format, Parsed, ReadOptions, TableOptions, env, json, properties, table, toml_tree, yaml, yaml_repair};
 use crate::codec::invisible::{describe, is_invisible};
-use crate::codec::text::{self, TextError};
+use crate::codec::text;
 
 /// Reads a text file. `Err` means that the file as a whole is unreadable or ambiguous.
 pub(crate) fn read(name: &str, bytes: &[u8], options: ReadOptions) -> Result<Parsed, String> {
-    if let Some(parsed) = read_export_with_nul(name, bytes, &options) {
-        return Ok(parsed);
-    }
-    let is_properties = options.format.or_else(|| format_of_name(name)) == Some(Format::Properties);
-    let (text, encoding) = match text::read(bytes) {
-        Ok(text) if text::is_mixed(bytes) => (text, ", partly in UTF-8 and partly in UTF-16"),
-        Ok(text) => (text, ""),
-        Err(error @ TextError::NotUtf8 { .. }) if is_properties => {
-            (properties::decode_latin1(bytes).ok_or_else(|| error.to_string())?.into(), " in ISO 8859-1")
-        }
-        Err(error) => return Err(error.to_string()),
+    let Some(encoding) = options.encoding else {
+        let advice = "or name its encoding with 'import --encoding', such as windows-1252 or utf-16le";
+        return read_text(name, &text::read(bytes).map_err(|error| format!("{error}, {advice}"))?, &options);
     };
+    let label = encoding.name();
+    // The label `utf-16` names UTF-16LE, but people mean either byte order by it.
+    let is_utf16 = |encoding: &Encoding| encoding == UTF_16LE || encoding == UTF_16BE;
+    let marked = Encoding::for_bom(bytes).map_or(encoding, |(marked, _)| marked);
+    if marked != encoding && !(is_utf16(marked) && is_utf16(encoding)) {
+        let marked = marked.name();
+        return Err(format!("line 1 has the byte order mark of {marked}, but --encoding is {label}; leave it out"));
+    }
+    // Exports of earlier releases can have a NUL in a value. The parsers reject one in any other position.
+    let text = if encoding == UTF_8 { text::decode(bytes, encoding) } else { text::read_as(bytes, encoding) };
+    let text = text.map_err(|error| format!("{error}, or name another encoding with 'import --encoding'"))?;
     let mut parsed = read_text(name, &text, &options)?;
-    parsed.description.push_str(encoding);
+    parsed.description.push_str(&format!(", in {}", marked.name()));
+    if encoding != UTF_8 && text::read(bytes).is_ok_and(|other| other != text) {
+        parsed.warnings.push(format!("the input is also valid UTF-8; check that --encoding {label} is right"));
+    }
     Ok(parsed)
-}
-
-/// Exported tables and `.env` files hold values verbatim, so lines of UTF-16 in them may be part of a value. Lines that
-/// were appended cause errors when they are read in that way.
-fn read_export_with_nul(name: &str, bytes: &[u8], options: &ReadOptions) -> Option<Parsed> {
-    let text = str::from_utf8(bytes).ok().filter(|text| text.contains('\0'))?;
-    let is_env = options.format.or_else(|| format_of_name(name)) == Some(Format::Env);
-    let is_table = text.lines().next()?.replace('\t', ",") == table::EXPORT_HEADER;
-    (is_env || is_table).then(|| read_text(name, text, options))?.ok().filter(|parsed| parsed.errors.is_empty())
 }
 
 fn read_text(name: &str, text: &str, options: &ReadOptions) -> Result<Parsed, String> {
@@ -108,9 +107,7 @@ fn read_documents(text: &str, format: Format, options: &ReadOptions) -> Result<P
 fn with_likely_cause(text: &str, mut error: TreeError) -> TreeError {
     let lines = text.lines().zip(1..=LineIndex::new(text).position(error.at).0);
     let causes = lines.filter_map(|(line, number)| {
-        if line.contains('\0') {
-            Some(format!("; line {number} may be partly in UTF-16; save the whole file as UTF-8"))
-        } else if is_foreign_comment(line.trim_start()) {
+        if is_foreign_comment(line.trim_start()) {
             Some(format!("; line {number} looks like a comment, but only # begins one"))
         } else {
             let character = line.chars().find(|character| is_invisible(*character))?;

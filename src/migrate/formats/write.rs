@@ -74,6 +74,9 @@ impl<W: Write> Writer<W> {
                         "a variable name can have only letters, digits and '_'; use --prefix to remove the key's prefix",
                     );
                 }
+                if value.contains('\0') {
+                    return unsupported("a variable can't hold a NUL character; --format jsonl holds any bytes");
+                }
                 writeln!(self.out, "{name}={}", env::quote(value))?;
             }
             Format::Properties => {
@@ -131,7 +134,9 @@ impl<W: Write> Writer<W> {
     /// Writes a CSV row. If either cell needs base64, both get it: every release applies `encoding` to key and value.
     fn put_row(&mut self, key: &[u8], value: &[u8], separator: u8) -> io::Result<()> {
         let mut row = csv::WriterBuilder::new().delimiter(separator).from_writer(Vec::new());
-        match [key, value].map(|cell| str::from_utf8(cell).ok().filter(|cell| is_safe_in_spreadsheet(cell))) {
+        match [key, value]
+            .map(|cell| str::from_utf8(cell).ok().filter(|cell| !cell.contains('\0') && is_safe_in_spreadsheet(cell)))
+        {
             [Some(key), Some(value)] => row.write_record([key, value, ""])?,
             _ => row.write_record([&STANDARD.encode(key), &STANDARD.encode(value), "base64"])?,
         }
@@ -205,7 +210,7 @@ fn is_safe_in_spreadsheet(cell: &str) -> bool {
     }
     // Depending on its locale, a spreadsheet also starts a new cell at a semicolon or a tab.
     let is_formula = |piece: &str| {
-        let piece = piece.trim_start_matches(|character: char| character.is_whitespace() || "\"\0".contains(character));
+        let piece = piece.trim_start_matches(|character: char| character.is_whitespace() || character == '"');
         piece.starts_with(['=', '+', '-', '@', '＝', '＋', '－', '＠'])
     };
     !cell.split([';', '\t']).any(is_formula)

@@ -15,7 +15,9 @@ use crate::recovery::Error;
 /// process can't safely change its own.
 pub(super) fn adopt(file: &Path, variables: &Variables) -> Result<(), Error> {
     let content = match std::fs::read(file) {
-        Ok(bytes) => text::read_in_part(&bytes).to_string(),
+        Ok(bytes) => {
+            text::read(&bytes).map_err(|error| Error::usage(format!("{}: {error}", file.display())))?.into_owned()
+        }
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(Error::usage(format!("can't read {}: {error}; run this as root", file.display()))),
     };

@@ -127,7 +127,8 @@ fn decrypted(name: &str, content: &[u8], keys: &Identities) -> Result<String, Fa
     } else {
         content
     };
-    text::read(content).map(|text| text.into_owned()).map_err(|error| corrupt(&error))
+    // A crash can leave NULs in a log. They are reported as an invalid record, and the other records stay readable.
+    text::decode(content, encoding_rs::UTF_8).map(|text| text.into_owned()).map_err(|error| corrupt(&error))
 }
 
 /// Reads one file, or all logs in a node's data directory or in a directory of log files.

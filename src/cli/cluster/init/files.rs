@@ -128,8 +128,8 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
 /// The text of a file in UTF-8, with a plain line end after each line.
 pub(super) fn read_text(path: &Path) -> Result<String, Failure> {
     let bytes = read(path)?;
-    let decoded = text::read_in_part(&bytes).replace("\r\n", "\n").replace('\r', "\n");
-    Ok(decoded.lines().flat_map(|line| [line, "\n"]).collect())
+    let decoded = text::read(&bytes).map_err(|error| usage(format!("{}: {error}", path.display())))?;
+    Ok(decoded.replace("\r\n", "\n").replace('\r', "\n").lines().flat_map(|line| [line, "\n"]).collect())
 }
 
 /// Whether the file exists with this content.

@@ -2,6 +2,7 @@
 
 use super::*;
 
+mod encodings;
 mod hand_edits;
 mod spring;
 
@@ -331,14 +332,11 @@ fn long_multi_line_values_are_parsed_in_one_pass() {
 }
 
 #[test]
-fn properties_have_the_line_ends_whitespace_and_encoding_of_java() {
+fn properties_have_the_line_ends_and_whitespace_of_java() {
     assert_reads("cr.properties", "a=1\rb=2\r", &["a=1", "b=2"], "");
     assert_reads("a.properties", "姓\u{3000}名=\u{a0}x\n", &["姓\u{3000}名=\u{a0}x"], "");
     assert_eq!(parse("a.properties", "姓\u{3000}名=x").unwrap().pairs[0].key, "姓\u{3000}名");
-    assert_reads("a.properties", b"#Gr\xf6\xdfe\na=1\n", &["a=1"], "");
-    assert_reads("a.properties", b"city=Z\xfcrich\n", &["city=Zürich"], "");
     assert_reads("a.properties", "a=\"1\"", &["a=\"1\""], "line 1: the quotes are part of the value");
-    assert_rejects("a.properties", b"price=5\x80\n", "not in UTF-8");
 }
 
 #[test]
@@ -396,9 +394,4 @@ fn a_backtick_in_an_env_file_is_literal_unless_it_quotes_the_whole_value() {
 fn an_error_in_an_env_file_does_not_quote_the_value() {
     let error = parse(".env", "PASSWORD='it's-secret'\n").unwrap_err();
     assert!(error.starts_with("line 1: column 14: ") && !error.contains("secret"), "{error}");
-}
-
-#[test]
-fn properties_that_mix_utf8_and_latin1_are_rejected() {
-    assert_rejects("a.properties", b"#Gr\xf6\xdfe\ncity=Z\xc3\xbcrich\n", "not in UTF-8");
 }

@@ -2,10 +2,6 @@
 
 use super::*;
 
-fn utf16(text: &str) -> Vec<u8> {
-    text.encode_utf16().flat_map(u16::to_le_bytes).collect()
-}
-
 #[test]
 fn a_backslash_continues_a_value_unless_it_ends_a_windows_path() {
     assert_reads(".env", "P=n1=a,\\\nn2=b,\\ \r\nN3=c\nB=1", &["P=n1=a,n2=b,N3=c", "B=1"], "lines 1, 2: the backslash");
@@ -75,23 +71,6 @@ fn special_spaces_in_yaml_values_are_kept() {
 }
 
 #[test]
-fn lines_appended_in_another_encoding_are_read_in_every_format() {
-    for (name, first, second) in [
-        ("a.properties", "a=1\r\n", "b=2\r\n"),
-        (".env", "a=1\n", "b=2\n"),
-        ("a.toml", "a=1\n", "b=2\r\n"),
-        ("a.yaml", "a: 1\n", "b: 2"),
-        ("a.csv", "key,value\na,1\n", "b,2\r\n"),
-        ("a.csv", "key,value,encoding\na,1,\n", "b,2,\r\n"),
-        ("a.jsonl", "{\"key\":\"a\",\"value\":1}\n", "{\"key\":\"b\",\"value\":2}\r\n"),
-    ] {
-        assert_reads(name, [first.into(), utf16(second)].concat(), &["a=1", "b=2"], "");
-        assert_reads(name, [utf16(first), second.into()].concat(), &["a=1", "b=2"], "");
-        assert_rejects(name, [first.trim_end().into(), utf16(second)].concat(), "UTF-16");
-    }
-}
-
-#[test]
 fn lines_in_yaml_brackets_and_quotes_need_no_indentation() {
     let text = "app:\n  args: [\n  \"--port\", # it's ]\n  80\n  ]\n";
     for name in ["a.yaml", "-"] {
@@ -137,7 +116,9 @@ proptest! {
     fn keys_and_values_that_look_like_mistakes_round_trip(key in confusing_text(), value in confusing_text()) {
         for format in ALL {
             let key = if matches!(format, Format::Env | Format::Configmap) { "REM" } else { &key };
-            prop_assert_eq!(pairs(format, &exported(format, key, &value)), [(key.to_owned(), value.clone())]);
+            let is_held = format != Format::Env || !value.contains('\0');
+            let expected = Vec::from_iter(is_held.then(|| (key.to_owned(), value.clone())));
+            prop_assert_eq!(pairs(format, &exported(format, key, &value)), expected);
         }
     }
 

@@ -1,7 +1,6 @@
 //! A running etcd as the source of an import: a copy of one revision, then every change after it.
 //!
 //! Changes are applied in order, so both stores are equal once the import has caught up. Keys with leases are skipped.
-//! etcd is read through gRPC, or through its JSON gateway if a proxy passes only that.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,10 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 
-use super::etcd_gateway::{Etcd, EtcdChange, EtcdChanges, EtcdKey};
 use super::formats::{ItemError, Pair};
 use super::import::Importer;
-use super::live::{Connection, Pager, SourceError, SourceOptions, Tracker, is_delete, retry_while_unavailable};
+use super::live::{Connection, SourceError, SourceOptions, Tracker, is_delete, retry_while_unavailable};
 use super::{BYTES_AT_ONCE, Entry, Error, KEYS_AT_ONCE};
 use crate::client::{self, Client, ListOptions, WriteOptions};
 use crate::types::{Key, KeyRange};
@@ -28,37 +26,17 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An etcd, and its keys at one revision.
 pub(crate) struct EtcdSource {
-    transport: Transport,
-    /// Only keys with this prefix are read.
-    prefix: Bytes,
-    /// Only with gRPC: returns the changes after the copy.
-    tracker: Option<Tracker>,
+    connection: Connection,
+    /// Returns the changes after the copy.
+    tracker: Tracker,
     revision: u64,
     pub(crate) pairs: Vec<Pair>,
     /// How many keys were skipped because they have leases.
     pub(crate) leased: usize,
 }
 
-enum Transport {
-    Grpc(Connection),
-    Gateway(Etcd),
-}
-
-/// The changes after the copy.
-enum Changes<'a> {
-    Grpc(&'a mut Tracker),
-    Gateway(Box<EtcdChanges>),
-}
-
-/// The next changes of keys without leases.
-#[derive(Default)]
-struct ChangeBatch {
-    changes: Vec<EtcdChange>,
-    /// The keys that are deleted only because they got a lease.
-    newly_leased: Vec<Bytes>,
-    /// The revision of etcd that these changes complete, if any.
-    revision: Option<u64>,
-}
+/// A key, and its new value or `None` for a delete.
+type Change = (Bytes, Option<Bytes>);
 
 /// The progress of following an etcd.
 pub(crate) enum FollowEvent {
@@ -95,60 +73,6 @@ struct Replication<'a> {
     applied: Cell<u64>,
 }
 
-impl Transport {
-    async fn open(options: SourceOptions) -> Result<Self, Error> {
-        let grpc = match Connection::open(options.clone()).await {
-            Ok(connection) => return Ok(Self::Grpc(connection)),
-            Err(error @ SourceError::Certificate(_)) => return Err(error.into()),
-            Err(error) if error.is_from_etcd() && !matches!(error, SourceError::Unavailable(_)) => {
-                return Err(error.into());
-            }
-            Err(error) => error,
-        };
-        let gateway = async {
-            let etcd = Etcd::open(&options.url, options.tls, options.user).await?;
-            etcd.revision().await.map(|_| Self::Gateway(etcd))
-        };
-        gateway.await.map_err(|error| Error::from(error).with(&format!("gRPC failed, too: {grpc}")))
-    }
-
-    async fn revision(&self) -> Result<u64, Error> {
-        match self {
-            Self::Grpc(connection) => Ok(connection.revision().await?.cast_unsigned()),
-            Self::Gateway(etcd) => Ok(etcd.revision().await?),
-        }
-    }
-}
-
-impl Changes<'_> {
-    async fn next(&mut self) -> Result<ChangeBatch, Error> {
-        let tracker = match self {
-            Self::Grpc(tracker) => tracker,
-            Self::Gateway(watch) => {
-                let changes = watch.next().await?;
-                let newly_leased = std::mem::take(&mut watch.newly_leased);
-                return Ok(ChangeBatch { changes, newly_leased, revision: Some(watch.given) });
-            }
-        };
-        let mut batch = ChangeBatch::default();
-        for event in tracker.next().await? {
-            let is_delete = is_delete(&event);
-            let previous_lease = event.prev_kv.map(|kv| kv.lease);
-            let kv = event.kv.unwrap_or_default();
-            match (is_delete, kv.lease, previous_lease) {
-                (true, _, None | Some(0)) => batch.changes.push(EtcdChange::Delete(kv.key)),
-                (false, 0, _) => batch.changes.push(EtcdChange::Put(kv.key, kv.value)),
-                (false, _, Some(0)) => {
-                    batch.newly_leased.push(kv.key.clone());
-                    batch.changes.push(EtcdChange::Delete(kv.key));
-                }
-                (_, _, _) => {}
-            }
-        }
-        Ok(ChangeBatch { revision: tracker.revision().map(i64::cast_unsigned), ..batch })
-    }
-}
-
 impl EtcdSource {
     /// Reads all keys at one revision, or none if only the changes `after` a revision are wanted. `progress` gets each page's size.
     pub(crate) async fn open(
@@ -156,46 +80,30 @@ impl EtcdSource {
         after: Option<u64>,
         progress: impl Fn(usize),
     ) -> Result<Self, Error> {
-        let prefix = options.prefix.clone();
-        let transport = Transport::open(options).await?;
+        let connection = Connection::open(options).await?;
         if let Some(revision) = after {
-            let newest = transport.revision().await?;
+            let newest = connection.revision().await?.cast_unsigned();
             if revision > newest {
                 return Err(Error::invalid(format!(
                     "--after is {revision}, but the latest revision of etcd is {newest}"
                 )));
             }
         }
-        let mut tracker = None;
-        let mut revision = after.unwrap_or(0);
+        // Revision 1 of etcd has no changes.
+        let mut tracker = Tracker::open(connection.clone(), after.map(|after| after.max(1).cast_signed())).await?;
         let mut keys = BTreeMap::new();
-        match &transport {
-            Transport::Grpc(connection) => {
-                // Revision 1 of etcd has no changes.
-                let start = after.map(|after| after.max(1).cast_signed());
-                let tracker = tracker.insert(Tracker::open(connection.clone(), start).await?);
-                if after.is_none() {
-                    revision = copy(tracker, &mut keys, progress).await?;
-                }
-            }
-            Transport::Gateway(etcd) if after.is_none() => {
-                revision = copy_through_gateway(etcd, &prefix, &mut keys, progress).await?;
-            }
-            Transport::Gateway(_) => {}
-        }
+        let revision = match after {
+            Some(revision) => revision,
+            None => copy(&mut tracker, &mut keys, progress).await?,
+        };
         let leased = keys.values().filter(|value| value.is_none()).count();
         let pairs = keys.into_iter().filter_map(|(key, value)| Some(Pair { key, value: value?, line: 0 })).collect();
-        Ok(Self { transport, prefix, tracker, revision, pairs, leased })
-    }
-
-    /// Whether etcd is read through its JSON gateway.
-    pub(crate) fn uses_gateway(&self) -> bool {
-        matches!(self.transport, Transport::Gateway(_))
+        Ok(Self { connection, tracker, revision, pairs, leased })
     }
 
     /// The latest revision of etcd.
     pub(crate) async fn newest(&self) -> Result<u64, Error> {
-        self.transport.revision().await
+        Ok(self.connection.revision().await?.cast_unsigned())
     }
 
     /// Applies every change after the copy until `stop` completes, and reports the lag once a second.
@@ -209,19 +117,15 @@ impl EtcdSource {
         let following = Replication {
             client,
             prefix: importer.prefix,
-            source_prefix: &self.prefix,
+            source_prefix: self.connection.prefix(),
             include_leased: importer.include_leased,
             changes: Cell::new(0),
             leased: Cell::new(0),
             applied: Cell::new(self.revision),
         };
-        let changes = match (&self.transport, &mut self.tracker) {
-            (Transport::Gateway(etcd), _) => Changes::Gateway(Box::new(etcd.changes(self.revision))),
-            (Transport::Grpc(_), tracker) => Changes::Grpc(tracker.as_mut().expect("a gRPC source has a tracker")),
-        };
         tokio::select! {
-            ended = following.run(changes, &report) => ended?,
-            ended = following.measure_lag(&self.transport, &report) => ended?,
+            ended = following.run(&mut self.tracker, &report) => ended?,
+            ended = following.measure_lag(&self.connection, &report) => ended?,
             () = stop => {}
         }
         Ok(FollowResult {
@@ -256,30 +160,6 @@ async fn copy(tracker: &mut Tracker, keys: &mut Values, progress: impl Fn(usize)
     }
 }
 
-/// Like [`copy`], but fails if etcd compacts the revision meanwhile.
-async fn copy_through_gateway(
-    etcd: &Etcd,
-    prefix: &Bytes,
-    keys: &mut Values,
-    progress: impl Fn(usize),
-) -> Result<u64, Error> {
-    let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
-    let mut pager = Pager::new(&range);
-    let mut revision = 0;
-    while pager.cursor().is_some() {
-        let (start, end) = pager.next_range();
-        let (page, count) = etcd.page_in(&start, &end, revision).await?;
-        // The first page fixes the revision of all pages.
-        revision = if revision == 0 { page.revision } else { revision };
-        progress(page.keys.len());
-        pager.advance(&page.keys.iter().map(|entry| &entry.key[..]).collect::<Vec<_>>(), page.more, count);
-        keys.extend(
-            page.keys.into_iter().map(|EtcdKey { key, value, is_leased }| (key, (!is_leased).then_some(value))),
-        );
-    }
-    Ok(revision)
-}
-
 /// The keys under `prefix` that the import does not have. They may have been deleted in etcd after an earlier import.
 pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) -> Result<Vec<ItemError>, Error> {
     let range = KeyRange::prefix(prefix.clone()).map_err(|error| Error::invalid(error.to_string()))?;
@@ -295,31 +175,41 @@ pub(crate) async fn extra_keys(client: &Client, prefix: &Bytes, ours: &[Entry]) 
 }
 
 impl Replication<'_> {
-    async fn run(&self, mut source: Changes<'_>, report: impl Fn(FollowEvent)) -> Result<(), Error> {
+    async fn run(&self, tracker: &mut Tracker, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
-            let ChangeBatch { mut changes, mut newly_leased, revision } = match source.next().await {
+            let events = match tracker.next().await {
                 // etcd may be restarting.
-                Err(Error::Client(client::Error::Unavailable { .. })) => continue,
-                batch => batch?,
+                Err(SourceError::Unavailable(_)) => continue,
+                events => events?,
             };
-            changes.retain(|(EtcdChange::Put(key, _) | EtcdChange::Delete(key))| key.starts_with(self.source_prefix));
-            newly_leased.retain(|key| key.starts_with(self.source_prefix));
-            let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
-            // Report these keys before deleting them, so that an interruption can't leave a deletion unreported.
-            self.leased.set(self.leased.get() + newly_leased.len());
-            for key in newly_leased {
-                report(FollowEvent::Leased([self.prefix, &key].concat().into()));
+            let mut changes = Vec::new();
+            for event in events {
+                let is_delete = is_delete(&event);
+                let previous_lease = event.prev_kv.map(|kv| kv.lease);
+                let Some(kv) = event.kv.filter(|kv| kv.key.starts_with(self.source_prefix)) else { continue };
+                match (is_delete, kv.lease, previous_lease) {
+                    (true, _, None | Some(0)) => changes.push((kv.key, None)),
+                    (false, 0, _) => changes.push((kv.key, Some(kv.value))),
+                    (false, _, Some(0)) => {
+                        // Report the key before deleting it, so that an interruption can't leave that unreported.
+                        self.leased.set(self.leased.get() + 1);
+                        report(FollowEvent::Leased([self.prefix, &kv.key].concat().into()));
+                        changes.push((kv.key, None));
+                    }
+                    (_, _, _) => {}
+                }
             }
+            let hint = |error: Error| error.with(&format!("resume with --follow --after {}", self.applied.get()));
             self.apply(changes, &report).await.map_err(hint)?;
-            self.applied.set(revision.unwrap_or(self.applied.get()));
+            self.applied.set(tracker.revision().map_or(self.applied.get(), i64::cast_unsigned));
         }
     }
 
-    async fn measure_lag(&self, etcd: &Transport, report: impl Fn(FollowEvent)) -> Result<(), Error> {
+    async fn measure_lag(&self, etcd: &Connection, report: impl Fn(FollowEvent)) -> Result<(), Error> {
         loop {
             // Read `applied` first. Read later, it could exceed the response's revision, as if etcd had gone back.
             let applied = self.applied.get();
-            match etcd.revision().await {
+            match etcd.revision().await.map(i64::cast_unsigned).map_err(Error::from) {
                 Ok(newest) => {
                     if newest < applied {
                         return Err(Error::invalid(format!(
@@ -342,14 +232,10 @@ impl Replication<'_> {
     }
 
     /// Applies changes in few transactions. Only the last change of each key is written.
-    async fn apply(&self, changes: Vec<EtcdChange>, report: &impl Fn(FollowEvent)) -> Result<(), Error> {
+    async fn apply(&self, changes: Vec<Change>, report: &impl Fn(FollowEvent)) -> Result<(), Error> {
         self.changes.set(self.changes.get() + changes.len());
         let mut last: BTreeMap<Key, Option<Bytes>> = BTreeMap::new();
-        for change in changes {
-            let (key, value) = match change {
-                EtcdChange::Put(key, value) => (key, Some(value)),
-                EtcdChange::Delete(key) => (key, None),
-            };
+        for (key, value) in changes {
             match Key::new([self.prefix, &key].concat()) {
                 Ok(key) => drop(last.insert(key, value)),
                 Err(error) if value.is_some() => return Err(Error::invalid(error.to_string())),

@@ -6,7 +6,6 @@
 pub(crate) mod cluster;
 pub(crate) mod compare;
 mod error;
-pub(crate) mod etcd_gateway;
 mod etcd_snapshot;
 pub(crate) mod etcd_source;
 pub(crate) mod export;

@@ -6,7 +6,6 @@
 //! requests that were due meanwhile (no coordinated omission). A load run does not check the values it reads.
 
 mod connection;
-mod echo;
 mod grpc;
 pub mod history;
 mod plan;
@@ -20,12 +19,10 @@ use std::sync::Arc;
 use std::sync::mpsc;
 use std::time::Duration;
 
-pub use echo::{ECHO_BYTES, serve_echo};
 pub use recording::{
     DEADLINE_MAX, LastAcknowledged, Mix, NOTES_MAX, RECORDED_KEYS_MAX, RECORDED_VALUE_BYTES_MAX, Recording,
     RecordingConfig, RecordingProtocol, Summary, WatchReport,
 };
-pub use requests::Protocol;
 pub use stats::{Latency, Progress, Report};
 
 use plan::Plan;
@@ -119,28 +116,6 @@ pub struct LoadConfig {
     pub timeout: Duration,
     /// Write all keys before reads are measured.
     pub preload: bool,
-    /// The protocol of the endpoints.
-    pub protocol: Protocol,
-}
-
-impl Default for LoadConfig {
-    fn default() -> Self {
-        Self {
-            endpoints: vec!["http://127.0.0.1:7480".to_owned()],
-            kind: Kind::Put,
-            clients: 64,
-            duration: Duration::from_secs(10),
-            keys: 10_000,
-            value_size: 256,
-            rate: None,
-            key_prefix: "bench/".to_owned(),
-            seed: 1,
-            heed_retry_after: true,
-            timeout: Duration::from_secs(10),
-            preload: true,
-            protocol: Protocol::Quorate,
-        }
-    }
 }
 
 /// Why a run could not start.
@@ -175,7 +150,7 @@ pub struct Credentials {
 /// Omits the token.
 impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Access").field("tls", &self.tls).finish_non_exhaustive()
+        f.debug_struct("Credentials").field("tls", &self.tls).finish_non_exhaustive()
     }
 }
 
@@ -183,19 +158,7 @@ impl std::fmt::Debug for Credentials {
 ///
 /// # Errors
 /// [`Error`]. Failing requests are no error: they are in the report.
-pub fn run(config: &LoadConfig, progress: &mut dyn FnMut(&Progress)) -> Result<Report, Error> {
-    run_with(&Credentials::default(), config, progress)
-}
-
-/// Like [`run`], with credentials.
-///
-/// # Errors
-/// As [`run`].
-pub fn run_with(
-    access: &Credentials,
-    config: &LoadConfig,
-    progress: &mut dyn FnMut(&Progress),
-) -> Result<Report, Error> {
+pub fn run(access: &Credentials, config: &LoadConfig, progress: &mut dyn FnMut(&Progress)) -> Result<Report, Error> {
     let plan = Arc::new(Plan::new(config, access)?);
     if config.preload && config.kind.reads() {
         let plan = plan.clone();

@@ -204,9 +204,6 @@ pub struct Report {
     pub write_latency_us: Option<Latency>,
     /// The latency of rejected requests.
     pub refusal_latency_us: Option<Latency>,
-    /// All latencies of successes, in microseconds.
-    #[serde(skip)]
-    pub histogram: Histogram<u64>,
 }
 
 /// Sums the statistics of all threads of a run.
@@ -272,7 +269,6 @@ impl StatsReader {
             read_latency_us: Latency::of(&total.reads),
             write_latency_us: Latency::of(&total.writes),
             refusal_latency_us: Latency::of(&total.refusals),
-            histogram: all,
         }
     }
 }

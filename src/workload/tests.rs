@@ -59,12 +59,18 @@ fn config(endpoint: String, kind: Kind) -> LoadConfig {
         clients: 4,
         duration: Duration::from_millis(300),
         keys: 50,
-        ..LoadConfig::default()
+        value_size: 256,
+        rate: None,
+        key_prefix: "bench/".to_owned(),
+        seed: 1,
+        heed_retry_after: true,
+        timeout: Duration::from_secs(10),
+        preload: true,
     }
 }
 
 fn load(config: &LoadConfig) -> Report {
-    run(config, &mut |_| {}).unwrap()
+    run(&Credentials::default(), config, &mut |_| {}).unwrap()
 }
 
 #[test]
@@ -75,7 +81,7 @@ fn every_workload_counts_its_reads_and_writes() {
         assert!(report.operations > 0 && report.errors.is_empty(), "{report:?}");
         assert_eq!(report.reads > 0, kind.reads());
         assert_eq!(report.writes_acknowledged > 0, !matches!(kind, Kind::Get | Kind::Stale));
-        assert_eq!(report.histogram.len(), report.reads + report.writes_acknowledged);
+        assert_eq!(report.operations, report.reads + report.writes_acknowledged);
         let latency = report.latency_us.unwrap();
         assert!(latency.p50 <= latency.p99 && latency.p99 <= latency.max);
     }
@@ -129,7 +135,7 @@ fn clients_fail_over_from_a_dead_endpoint() {
 #[test]
 fn a_failed_preload_fails_the_run() {
     let server = server(|_| Some(problem(413, "value_too_large", "not_applied")));
-    let error = run(&config(server, Kind::Get), &mut |_| {}).unwrap_err();
+    let error = run(&Credentials::default(), &config(server, Kind::Get), &mut |_| {}).unwrap_err();
     assert!(error.to_string().contains("value_too_large"), "{error}");
 }
 
@@ -138,14 +144,15 @@ fn progress_is_reported_during_a_run() {
     let server = server(|_| Some(ok()));
     let mut reported = Vec::new();
     let config = LoadConfig { duration: PROGRESS_INTERVAL * 3, ..config(server, Kind::Put) };
-    run(&config, &mut |progress| reported.push(progress.operations)).unwrap();
+    run(&Credentials::default(), &config, &mut |progress| reported.push(progress.operations)).unwrap();
     assert!(reported.len() >= 2 && reported.is_sorted() && reported[0] > 0, "{reported:?}");
 }
 
 #[test]
 fn invalid_settings_are_rejected() {
-    let usage = |config: LoadConfig| matches!(run(&config, &mut |_| {}), Err(Error::Usage(_)));
-    let base = LoadConfig::default;
+    let usage = |config: LoadConfig| matches!(run(&Credentials::default(), &config, &mut |_| {}), Err(Error::Usage(_)));
+    let live = server(|_| Some(ok()));
+    let base = || config(live.clone(), Kind::Put);
     assert!(usage(LoadConfig { clients: 0, ..base() }));
     assert!(usage(LoadConfig { keys: 0, ..base() }));
     assert!(usage(LoadConfig { rate: Some(0), ..base() }));

@@ -6,19 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
-
 use super::connection::Connection;
 use super::plan::Plan;
-use super::requests::{Effect, Protocol};
+use super::requests::Effect;
 use super::stats::{RequestOutcome, ThreadStats};
 use crate::clock::{self, Instant};
 
 /// The digits of a timestamp, in microseconds since the start of the run.
 pub(super) const TIMESTAMP_DIGITS: usize = 16;
 
-/// The text before a value in either protocol.
+/// The text before a value.
 const VALUE: &[u8] = b"\"value\":\"";
 
 /// The delay before a watch that has ended is reopened.
@@ -47,7 +44,7 @@ async fn watch(plan: &Plan, stats: &ThreadStats, index: usize, started: Instant)
             for part in chunk.split_inclusive(|byte| *byte == b'\n') {
                 line.extend_from_slice(part);
                 if part.ends_with(b"\n") {
-                    for timestamp in timestamps(&line, plan.config.protocol) {
+                    for timestamp in timestamps(&line) {
                         stats.record(Effect::Read, RequestOutcome::Done, now.saturating_sub(timestamp));
                     }
                     line.clear();
@@ -58,16 +55,10 @@ async fn watch(plan: &Plan, stats: &ThreadStats, index: usize, started: Instant)
 }
 
 /// The start times of the puts whose values are in a message.
-fn timestamps(line: &[u8], protocol: Protocol) -> impl Iterator<Item = Duration> + '_ {
+fn timestamps(line: &[u8]) -> impl Iterator<Item = Duration> + '_ {
     let starts = line.windows(VALUE.len()).enumerate().filter(|(_, window)| *window == VALUE);
     starts.filter_map(move |(at, _)| {
-        let value = &line[at + VALUE.len()..];
-        let timestamp = match protocol {
-            Protocol::Quorate => value.get(..TIMESTAMP_DIGITS)?.to_vec(),
-            // Base64 is decoded in whole groups of four characters.
-            Protocol::EtcdGateway => BASE64.decode(value.get(..TIMESTAMP_DIGITS.div_ceil(3) * 4)?).ok()?,
-        };
-        std::str::from_utf8(&timestamp[..TIMESTAMP_DIGITS]).ok()?.parse().ok().map(Duration::from_micros)
+        str::from_utf8(line[at + VALUE.len()..].get(..TIMESTAMP_DIGITS)?).ok()?.parse().ok().map(Duration::from_micros)
     })
 }
 
@@ -76,13 +67,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timestamps_are_found_in_the_messages_of_both_protocols() {
+    fn timestamps_are_found_in_a_message() {
         let value = format!("{:0TIMESTAMP_DIGITS$}abcdefgh", 1_234_567);
         let plain = format!("{{\"events\":[{{\"key\":\"a\",\"value\":\"{value}\"}},{{\"value\":\"{value}\"}}]}}\n");
-        let coded = format!("{{\"result\":{{\"events\":[{{\"kv\":{{\"value\":\"{}\"}}}}]}}}}\n", BASE64.encode(&value));
         let expected = Duration::from_micros(1_234_567);
-        assert_eq!(timestamps(plain.as_bytes(), Protocol::Quorate).collect::<Vec<_>>(), [expected; 2]);
-        assert_eq!(timestamps(coded.as_bytes(), Protocol::EtcdGateway).collect::<Vec<_>>(), [expected]);
-        assert_eq!(timestamps(b"{\"event\":\"progress\"}\n", Protocol::Quorate).count(), 0);
+        assert_eq!(timestamps(plain.as_bytes()).collect::<Vec<_>>(), [expected; 2]);
+        assert_eq!(timestamps(b"{\"event\":\"progress\"}\n").count(), 0);
     }
 }

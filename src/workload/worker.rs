@@ -30,7 +30,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Clients that write the keys before a run.
 const PRELOAD_CLIENTS: u64 = 8;
 
-/// Keys in one request of a preload; etcd takes 128 operations by default.
+/// Keys in one request of a preload.
 const PRELOAD_KEYS: u64 = 100;
 
 /// The most bytes of values in one preload request. A request always has at least one value.

@@ -6,7 +6,7 @@
 use std::error::Error;
 use std::ffi::OsString;
 use std::fmt::Write as _;
-use std::io::{BufRead as _, Read as _, Write as _};
+use std::io::{Read as _, Write as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::process::{Command, Output, Stdio};
 
@@ -290,22 +290,13 @@ impl Drop for Child {
     }
 }
 
-/// Starts the benchmark's echo server, and returns its process and URL.
-fn echo_server() -> (Child, String) {
-    let mut echo = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    let mut echo = Child(echo.args(["bench", "echo-server"]).stdout(Stdio::piped()).spawn().unwrap());
-    let mut url = String::new();
-    std::io::BufReader::new(echo.0.stdout.as_mut().unwrap()).read_line(&mut url).unwrap();
-    (echo, url)
-}
-
 #[apply(concurrent_test!)]
 fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
-    let (_echo, url) = echo_server();
+    let server = Server::start(|_, _| Reaction::Answer { status: 200, headers: Vec::new(), body: Vec::new() });
     let bench = |limit: &str| {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("{limit}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_quorate"), "bench", "put"]);
-        command.args(["--endpoint", url.trim(), "--clients", "200", "--duration", "300ms", "--output", "json"]);
+        command.args(["--endpoint", &server.url, "--clients", "200", "--duration", "300ms", "--output", "json"]);
         command.output().unwrap()
     };
     let output = bench("ulimit -Sn 100");
@@ -320,20 +311,20 @@ fn bench_refuses_to_start_without_a_file_descriptor_for_each_client() {
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn bench_reports_as_text_and_as_json() {
-    let (_echo, url) = echo_server();
+    let server = Server::start(|_, _| Reaction::Answer { status: 200, headers: Vec::new(), body: Vec::new() });
     let bench = |kind: &str, endpoint: &str, format: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
         command.env_clear().args(["bench", kind, "--endpoint", endpoint, "--output", format]);
         command.args(["--clients", "3", "--duration", "500ms", "--keys", "10"]).output().unwrap()
     };
     for kind in ["put", "get", "stale", "mixed", "txn"] {
-        let output = bench(kind, url.trim(), "json");
+        let output = bench(kind, &server.url, "json");
         let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
         assert_eq!((output.status.code(), output.stderr.as_slice()), (Some(0), &b""[..]));
         assert_eq!((&report["kind"], &report["clients"]), (&kind.into(), &3.into()));
         assert!(report["operations"].as_u64() > Some(0) && report["latency_us"]["p99"].as_u64() > Some(0), "{report}");
     }
-    let output = bench("mixed", url.trim(), "text");
+    let output = bench("mixed", &server.url, "text");
     assert_eq!(String::from_utf8_lossy(&output.stderr).contains("unoptimized"), cfg!(debug_assertions), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
     // On a busy machine, the run takes longer than `--duration`.

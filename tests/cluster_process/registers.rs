@@ -78,7 +78,7 @@ impl Registers {
             final_timeout: PATIENCE,
             ..RecordingConfig::default()
         };
-        let recording = Recording::start_with_protocol(protocol, access, &adapt(config), sink).unwrap();
+        let recording = Recording::start(protocol, access, &adapt(config), sink).unwrap();
         let notes = tokio::spawn(async move {
             let mut all = Vec::new();
             while let Some(operation) = notes.recv().await {
@@ -152,7 +152,7 @@ impl Registers {
     pub(crate) async fn judgement(self, cluster: &Cluster) -> Result<history::Summary, Violation> {
         let nodes = self.recording.head().nodes;
         let ended = self.recording.elapsed();
-        let (summary, watches) = self.recording.finish_with_watchers(std::future::pending()).await;
+        let (summary, watches) = self.recording.finish(std::future::pending()).await;
         let mut operations = self.notes.await.unwrap();
         println!("{summary:?} {watches:?}");
         assert!(watches.violations.is_empty() && watches.lagging == 0, "{watches:?}");

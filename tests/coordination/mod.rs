@@ -7,7 +7,6 @@ mod audit;
 mod browse;
 mod command;
 mod console;
-mod etcd;
 mod events;
 mod feeds;
 mod files;

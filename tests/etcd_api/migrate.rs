@@ -551,6 +551,31 @@ async fn an_import_of_a_prefix_reports_only_extra_keys_with_that_prefix() {
 }
 
 #[apply(concurrent_test!)]
+async fn an_import_skips_keys_with_leases_and_deletes_a_key_that_gets_one() {
+    let mut store = Store::at(1);
+    store.write(&[("a", Some(("1", 0))), ("worker", Some(("here", 7))), ("z", Some(("3", 0)))]);
+    let (node, source) = (support::single_node().await, Source::start(store).await);
+    let url = source.url.replace("://", "://ada:secret@");
+    let import = ["import", &url, "--endpoint", &node.url, "--prefix", "old/"];
+    let (result, errors) = Running::start(&import).exits_with(0);
+    assert!(result["written"] == 2 && errors.contains("keys with leases were skipped (1)"), "{errors}");
+    assert_eq!(result["file"], source.url.replace("://", "://***@"));
+
+    let mut following = Running::start(&[&import[..], &["--follow"]].concat());
+    following.wait_until_caught_up(&source);
+    source.with(|store| {
+        store.write(&[("a", Some(("new", 0))), ("worker", None), ("z", Some(("leased", 7)))]);
+    });
+    following.wait_until_caught_up(&source);
+    following.signal(Signal::INT);
+    let (result, errors) = following.exits_with(0);
+    assert!(errors.contains("the key 'old/z' got a lease in etcd"), "{errors}");
+    assert_eq!([&result["changes"], &result["deleted_for_lease"]], [2, 1]);
+    let kvs = list(&connect(&node.url), 0).await.unwrap().kvs;
+    assert_eq!(kvs.into_iter().map(|kv| (kv.key, kv.value)).collect::<Vec<_>>(), [(bytes("old/a"), bytes("new"))]);
+}
+
+#[apply(concurrent_test!)]
 async fn a_delete_at_the_compacted_revision_is_imported_after_a_reconnect() {
     let mut store = Store::at(1);
     store.put("deleted", "1");

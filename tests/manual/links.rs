@@ -5,9 +5,6 @@ use std::path::{Path, PathBuf};
 
 use crate::manual::pages::{files_below, manual, root};
 
-/// Stub pages that only link to a new location, because released versions still print their paths.
-const FORWARDERS: [&str; 4] = ["docs/backups.md", "docs/recovery.md", "docs/security.md", "docs/syncs.md"];
-
 /// The text of a page without its code blocks.
 fn prose(page: &Path) -> String {
     fs::read_to_string(page).unwrap().split("```").step_by(2).collect()
@@ -60,14 +57,11 @@ fn every_path_in_sources_and_alert_rules_resolves() {
             }
         }
     }
-    for path in FORWARDERS {
-        assert!(resolve(&readme, path).is_some(), "released versions print {path}, so it must stay");
-    }
 }
 
 #[apply(concurrent_test!)]
 fn every_page_is_in_the_index() {
-    let exempt = FORWARDERS.into_iter().chain(["README.md", "docs/README.md"]);
+    let exempt = ["README.md", "docs/README.md"].into_iter();
     let mut listed: Vec<PathBuf> = exempt.map(|path| root().join(path).canonicalize().unwrap()).collect();
     for index in ["docs/README.md", "docs/internals/adr/README.md"].map(|path| root().join(path)) {
         listed.extend(relative_links(&index).iter().filter_map(|link| resolve(&index, link)));

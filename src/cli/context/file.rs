@@ -39,7 +39,6 @@ pub(super) fn locate(variables: &Variables) -> Option<PathBuf> {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Context {
-    #[serde(alias = "endpoint")]
     pub(super) endpoints: Vec<String>,
     pub(super) timeout: Option<String>,
     pub(super) cacert: Option<String>,

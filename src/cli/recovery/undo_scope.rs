@@ -24,7 +24,7 @@ pub(in crate::cli) struct UndoScope {
     /// Also change and delete keys on live leases, and bring back their former keys. A leader can lose its key
     #[arg(long, conflicts_with_all = ["change", "only_deleted", "skip_leased"])]
     include_leased: bool,
-    /// The default. Scripts and the console give it, because 0.4.0 needs it.
+    /// The default. The manual of 0.4.0 tells users to give it.
     #[arg(long, hide = true)]
     skip_leased: bool,
     /// With --yes: allow an empty --prefix, which matches every key

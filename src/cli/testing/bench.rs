@@ -13,7 +13,7 @@ use crate::cli::output::Format;
 use crate::cli::support::connect::{Global, ensure_file_limit};
 use crate::cli::terminal;
 use crate::config::{Size, Span, wait};
-use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Protocol, Report};
+use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Report};
 
 /// Benchmark throughput and latency
 #[derive(Debug, clap::Subcommand)]
@@ -25,7 +25,6 @@ pub(in crate::cli) enum BenchCommand {
     Mixed(MixedLoad),
     Txn(TxnLoad),
     Watch(WatchLoad),
-    EchoServer(EchoServer),
 }
 
 /// Benchmark writes
@@ -84,15 +83,6 @@ pub(in crate::cli) struct WatchLoad {
     load: Load,
 }
 
-/// Serve fixed responses, to find the maximum throughput of this machine with 'bench get'
-#[derive(Debug, clap::Args)]
-#[command(hide = true, after_help = "Example:\n  quorate bench echo-server --listen 127.0.0.1:7400")]
-pub(in crate::cli) struct EchoServer {
-    /// Listen address; port 0 picks a free port and prints it
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0")]
-    listen: String,
-}
-
 /// The options that all benchmarks share.
 #[derive(Debug, clap::Args)]
 struct Load {
@@ -123,18 +113,6 @@ struct Load {
     /// Do not write the keys before reading them
     #[arg(long)]
     no_preload: bool,
-    /// Protocol of the endpoints
-    #[arg(long, value_name = "PROTOCOL", value_enum, default_value_t = ProtocolName::Quorate, hide = true)]
-    protocol: ProtocolName,
-}
-
-/// The API to benchmark.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum ProtocolName {
-    /// Quorate's HTTP API
-    Quorate,
-    /// etcd's JSON gateway, for comparison
-    EtcdGateway,
 }
 
 impl BenchCommand {
@@ -149,7 +127,6 @@ impl BenchCommand {
                 ensure_file_limit(watch.watchers + watch.load.clients)?;
                 watch.load.run(Kind::Watch { watchers: watch.watchers }, global)
             }
-            Self::EchoServer(server) => server.run(global),
         }
     }
 }
@@ -170,13 +147,9 @@ impl Load {
             heed_retry_after: !self.ignore_retry_after,
             timeout: global.connection()?.timeout,
             preload: !self.no_preload,
-            protocol: match self.protocol {
-                ProtocolName::Quorate => Protocol::Quorate,
-                ProtocolName::EtcdGateway => Protocol::EtcdGateway,
-            },
         };
         let line = progress_line(config.duration);
-        let report = workload::run_with(&global.access()?, &config, &mut |progress| show(&line, progress));
+        let report = workload::run(&global.access()?, &config, &mut |progress| show(&line, progress));
         line.finish_and_clear();
         let report = report.map_err(|error| match error {
             workload::Error::Usage(message) => Failure::usage(message),
@@ -264,18 +237,4 @@ fn latency_line(name: &str, latency: Option<Latency>) -> String {
 
 fn milliseconds(microseconds: u64) -> String {
     format!("{}.{:02} ms", microseconds / 1000, microseconds % 1000 / 10)
-}
-
-impl EchoServer {
-    fn run(self, global: &Global) -> Result<(), Failure> {
-        crate::cli::client_command(async {
-            let refused = |error| Failure::usage(format!("can't listen on {}: {error}", self.listen));
-            let listener = tokio::net::TcpListener::bind(&self.listen).await.map_err(refused)?;
-            let address = listener.local_addr().map_err(refused)?;
-            let mut out = global.out();
-            out.line(&format!("http://{address}"))?;
-            out.finish()?;
-            workload::serve_echo(listener).await.map_err(|error| Failure::unavailable(error.to_string()))
-        })
-    }
 }

@@ -108,7 +108,7 @@ impl WorkloadCommand {
             ProtocolName::Etcd => RecordingProtocol::Etcd,
             ProtocolName::Mixed => RecordingProtocol::Mixed,
         };
-        let recording = Recording::start_with_protocol(protocol, global.access()?, &config, sink);
+        let recording = Recording::start(protocol, global.access()?, &config, sink);
         let recording = recording.map_err(|error| match error {
             Error::Usage(message) => Failure::usage(message),
             other => Failure::unavailable(other.to_string()),
@@ -121,7 +121,7 @@ impl WorkloadCommand {
         let line = progress_line(self.duration.0);
         load(&recording, self.duration.0, signals, &line, &writing).await;
         terminal::set_status(&line, "reading all keys");
-        let (summary, watches) = recording.finish_with_watchers(signal()?).await;
+        let (summary, watches) = recording.finish(signal()?).await;
         line.finish_and_clear();
         let written =
             writing.join().map_err(|_| Failure::unavailable("the thread that writes the history panicked"))?;

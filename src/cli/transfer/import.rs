@@ -188,9 +188,6 @@ impl Import {
         if let Some(source) = &mut source {
             parsed.pairs = std::mem::take(&mut source.pairs);
             parsed.warn_of_leases(source.leased);
-            if source.uses_gateway() {
-                note("etcd does not respond to gRPC at this URL, so it is read through its JSON gateway");
-            }
         } else {
             parsed = self.read().map_err(|reason| Failure::usage(format!("{name}: {reason}")))?;
             note(&format!("{name}: read as {}", parsed.description));

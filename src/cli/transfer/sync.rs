@@ -98,16 +98,16 @@ pub(super) struct SyncArgs {
     ///
     /// This file and the other files of a sync must be on every node of this cluster: in 'sync-files' in the data
     /// directory, or in the directory given by --sync-files
-    #[arg(long, value_name = "FILE", alias = "source-token-file")]
+    #[arg(long, value_name = "FILE")]
     remote_token_file: Option<PathBuf>,
     /// File with the CA certificates to trust for the remote side, in PEM [default: the system's]
-    #[arg(long, value_name = "FILE", alias = "source-cacert")]
+    #[arg(long, value_name = "FILE")]
     remote_cacert: Option<PathBuf>,
     /// File with the client certificate for mTLS with the remote side, in PEM; needs --remote-cert-key
-    #[arg(long, value_name = "FILE", requires = "remote_cert_key", alias = "source-cert")]
+    #[arg(long, value_name = "FILE", requires = "remote_cert_key")]
     remote_cert: Option<PathBuf>,
     /// File with the private key of --remote-cert, in PEM
-    #[arg(long, value_name = "FILE", requires = "remote_cert", alias = "source-cert-key")]
+    #[arg(long, value_name = "FILE", requires = "remote_cert")]
     remote_cert_key: Option<PathBuf>,
 }
 

@@ -1,8 +1,7 @@
 //! Rewrites common departures from YAML 1.2, so that the strict parser reads the file as its author meant:
 //!
-//! - lines inside brackets or quotes that are not indented, which PyYAML, SnakeYAML and Go's parser accept;
-//! - invisible characters in the indentation and around unquoted keys;
-//! - Maven's placeholders, such as `@project.version@`, without quotes.
+//! - lines inside brackets or quotes that are not indented, which etcd and kubectl accept in their files;
+//! - invisible characters in the indentation and around unquoted keys.
 //!
 //! It takes one pass, and keeps every line's number.
 
@@ -271,9 +270,6 @@ impl<'a> Scanner<'a> {
         let content = scalar.trim_end_matches(is_blank);
         if !has_key && self.rest.starts_with(':') {
             self.normalize(&scalar[content.len()..]);
-        } else if content.starts_with('@') && content[1..].contains('@') {
-            let warning = "a Maven placeholder (@name@) is kept as it is".to_owned();
-            self.replace(content, &format!("'{}'", content.replace('\'', "''")), Some(warning));
         } else if let Some((name, after)) = content.split_once(':').filter(|_| !has_key)
             && let Some(character) = after.chars().next().filter(|next| is_invisible(*next) && !name.contains(is_blank))
         {

@@ -60,19 +60,9 @@ pub(crate) enum SourceError {
     /// The caller lacks a permission.
     #[error("{0}")]
     Denied(String),
-    /// One side rejects the other's certificate.
-    #[error("{0}")]
-    Certificate(String),
     /// A retry would fail, too.
     #[error("{0}")]
     Refused(String),
-}
-
-impl SourceError {
-    /// Whether the error came from etcd, and not from the network or a proxy.
-    pub(crate) fn is_from_etcd(&self) -> bool {
-        self.to_string().contains("etcdserver: ")
-    }
 }
 
 impl From<SourceError> for Error {
@@ -187,14 +177,14 @@ impl Connection {
         let is_first = self.0.cluster_id.get().is_none();
         if let Some(advice) = cause.and_then(certificate_advice) {
             let message = format!("{message}; {advice}");
-            return if is_first { SourceError::Certificate(self.describe(message)) } else { self.fail(message) };
+            return if is_first { SourceError::Refused(self.describe(message)) } else { self.fail(message) };
         }
         // With TLS 1.3, etcd rejects a client after the handshake. HTTP/2 then reports only the text of the alert, or
         // that the connection is closed.
         if is_first && self.0.tls.is_some() {
             if message.contains("received fatal alert") {
                 let message = format!("the client certificate is missing or was rejected; {GIVE_CERTIFICATE}");
-                return SourceError::Certificate(self.describe(message));
+                return SourceError::Refused(self.describe(message));
             }
             if ["closed", "reset", "pipe"].iter().any(|word| message.contains(word)) {
                 return self.fail(format!("{message}; if etcd requires a client certificate, {GIVE_CERTIFICATE}"));

@@ -8,5 +8,4 @@ mod tracker;
 mod watch;
 
 pub(crate) use connection::{Connection, RESPONSE_TIMEOUT, SourceError, SourceOptions, retry_while_unavailable};
-pub(crate) use pager::Pager;
 pub(crate) use tracker::{Tracker, is_delete};

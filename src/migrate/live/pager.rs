@@ -22,7 +22,7 @@ pub(super) const OPEN: Bytes = Bytes::from_static(&[0]);
 
 /// The position of one pass over a range of keys.
 #[derive(Debug)]
-pub(crate) struct Pager {
+pub(super) struct Pager {
     /// All keys before this one have been read.
     start: Bytes,
     /// The unfinished ranges, each inside the one before it. The last is requested next.
@@ -41,23 +41,23 @@ struct OpenRange {
 }
 
 impl Pager {
-    pub(crate) fn new(range: &KeyRange) -> Self {
+    pub(super) fn new(range: &KeyRange) -> Self {
         let ranges = vec![OpenRange { end: range.end().cloned(), keys_at_end: 0 }];
         Self { start: range.start().clone(), ranges, keys_read: 0, short_pages: 0 }
     }
 
     /// The `key` and `range_end` of the next request.
-    pub(crate) fn next_range(&self) -> (Bytes, Bytes) {
+    pub(super) fn next_range(&self) -> (Bytes, Bytes) {
         (if self.start.is_empty() { OPEN } else { self.start.clone() }, self.end().cloned().unwrap_or(OPEN))
     }
 
     /// The first key that has not been read; `None` once all are.
-    pub(crate) fn cursor(&self) -> Option<&Bytes> {
+    pub(super) fn cursor(&self) -> Option<&Bytes> {
         (!self.ranges.is_empty()).then_some(&self.start)
     }
 
     /// Takes the response to [`Self::next_range`]: its keys, and its fields `more` and `count`.
-    pub(crate) fn advance(&mut self, keys: &[&[u8]], more: bool, count: u64) {
+    pub(super) fn advance(&mut self, keys: &[&[u8]], more: bool, count: u64) {
         let Some(range) = self.ranges.last_mut() else { return };
         range.keys_at_end = self.keys_read.saturating_add(count);
         self.keys_read += keys.len() as u64;

@@ -68,7 +68,6 @@ pub enum Mix {
 
 /// The protocol that the clients of a recording speak.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RecordingProtocol {
     /// Quorate's HTTP API.
     #[default]
@@ -181,27 +180,7 @@ impl Recording {
     ///
     /// # Errors
     /// [`Error::Usage`] if the configuration is invalid.
-    pub fn start(config: &RecordingConfig, sink: mpsc::Sender<Operation>) -> Result<Self, Error> {
-        Self::start_with(Credentials::default(), config, sink)
-    }
-
-    /// Like [`Self::start`], with credentials.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub fn start_with(
-        access: Credentials,
-        config: &RecordingConfig,
-        sink: mpsc::Sender<Operation>,
-    ) -> Result<Self, Error> {
-        Self::start_with_protocol(RecordingProtocol::Http, access, config, sink)
-    }
-
-    /// Like [`Self::start_with`], with a protocol. Unless that is HTTP, one watcher starts at each node.
-    ///
-    /// # Errors
-    /// As [`Self::start`].
-    pub fn start_with_protocol(
+    pub fn start(
         protocol: RecordingProtocol,
         access: Credentials,
         config: &RecordingConfig,
@@ -299,12 +278,7 @@ impl Recording {
 
     /// Stops each client after its current operation, then reads all keys until that is done, `cut_short` completes, or
     /// `final_timeout` passes. Then closes the sink.
-    pub async fn finish(self, cut_short: impl Future<Output = ()>) -> Summary {
-        self.finish_with_watchers(cut_short).await.0
-    }
-
-    /// Like [`Self::finish`], and checks what the watchers received. They get `final_timeout` to catch up.
-    pub async fn finish_with_watchers(mut self, cut_short: impl Future<Output = ()>) -> (Summary, WatchReport) {
+    pub async fn finish(mut self, cut_short: impl Future<Output = ()>) -> (Summary, WatchReport) {
         self.stop.send_replace(true);
         // Ignore join errors: the panic hook has already printed any panic.
         while self.clients.join_next().await.is_some() {}

@@ -72,7 +72,6 @@ const WATCHER_CLIENT: u32 = u32::MAX - 1;
 
 /// The result of the watch check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-#[non_exhaustive]
 pub struct WatchReport {
     /// The number of watchers.
     pub watchers: u64,

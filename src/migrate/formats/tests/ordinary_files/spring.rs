@@ -83,11 +83,7 @@ fn one_of_several_conflicting_documents_can_be_chosen() {
 }
 
 #[test]
-fn maven_placeholders_need_no_quotes() {
-    assert_reads(
-        "a.yml",
-        "a: @project.version@ # why\nb: |\n  c: @d@\n",
-        &["a=@project.version@", "b=c: @d@\n"],
-        "Maven",
-    );
+fn a_maven_placeholder_needs_quotes() {
+    assert_rejects("a.yml", "a: 1\nb: @project.version@\n", "line 2: column 4");
+    assert_reads("a.yml", "a: '@project.version@'\nb: |\n  c: @d@\n", &["a=@project.version@", "b=c: @d@\n"], "");
 }

@@ -61,8 +61,17 @@ impl Output {
         Ok(())
     }
 
-    /// Rows in columns as wide as their widest cell; the first row is the heading.
-    pub(super) fn table(&mut self, rows: &[Vec<String>]) -> Result<(), Failure> {
+    /// Rows in columns as wide as their widest cell. Without `columns`, there is no heading.
+    pub(super) fn table(
+        &mut self,
+        columns: &[&str],
+        rows: impl IntoIterator<Item = Vec<String>>,
+    ) -> Result<(), Failure> {
+        let heading = (!columns.is_empty()).then(|| columns.iter().map(ToString::to_string).collect());
+        self.aligned(&heading.into_iter().chain(rows).collect::<Vec<_>>())
+    }
+
+    fn aligned(&mut self, rows: &[Vec<String>]) -> Result<(), Failure> {
         let mut widths: Vec<usize> = Vec::new();
         for row in rows {
             widths.resize(widths.len().max(row.len()), 0);
@@ -89,9 +98,11 @@ fn padded(cell: &str, width: usize) -> String {
     format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count())))
 }
 
-/// The first row of a table.
-pub(super) fn heading(columns: &[&str]) -> Vec<String> {
-    columns.iter().map(ToString::to_string).collect()
+/// Prints a text that is the same in every format.
+pub(super) fn print_text(text: &str) -> Result<(), Failure> {
+    let mut out = Output::new(Format::Text);
+    out.text(text)?;
+    out.finish()
 }
 
 /// The value as text, or a dash if it is unknown.

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use self::recover::RecoverAdmin;
 use crate::cli::Failure;
-use crate::cli::output::{Format, heading, readable};
+use crate::cli::output::readable;
 use crate::cli::support::connect::Global;
 use crate::cli::support::prompt::password;
 use crate::client::Error;
@@ -159,7 +159,17 @@ pub(in crate::cli) struct ListUsers {}
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth role set app read:config/ write:app/")]
 pub(in crate::cli) enum RoleCommand {
-    Set(SetRole),
+    /// Create or update a role; it takes effect immediately
+    ///
+    /// read includes watch, and write includes lock. admin includes all of them. admin on all keys ('admin:') also allows
+    /// cluster administration.
+    ///
+    /// This replaces all permissions of the role. 'grant' and 'revoke' change some, and keep concurrent changes.
+    #[command(
+        after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:\n  \
+                      quorate auth role set shard --key write:shards/leader --range read:users/a users/n"
+    )]
+    Set(RolePermissions),
     /// Add permissions to a role, and keep its other permissions
     #[command(after_help = "Example:\n  quorate auth role grant app read:shared/")]
     Grant(RolePermissions),
@@ -168,22 +178,6 @@ pub(in crate::cli) enum RoleCommand {
     Revoke(RolePermissions),
     Remove(RemoveRole),
     List(ListRoles),
-}
-
-/// Create or update a role; it takes effect immediately
-///
-/// read includes watch, and write includes lock. admin includes all of them. admin on all keys ('admin:') also allows
-/// cluster administration.
-///
-/// This replaces all permissions of the role. 'grant' and 'revoke' change some, and keep concurrent changes.
-#[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Examples:\n  quorate auth role set app read:config/ write:app/\n  quorate auth role set reader read:\n  \
-                  quorate auth role set shard --key write:shards/leader --range read:users/a users/n"
-)]
-pub(in crate::cli) struct SetRole {
-    #[command(flatten)]
-    role: RolePermissions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -271,31 +265,7 @@ impl FromStr for PermissionArg {
 
 /// Prints a new token.
 fn print(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(new)?,
-        Format::Text => out.line(&new.token)?,
-    }
-    out.finish()
-}
-
-/// Prints a status or the result of a change.
-fn print_result(global: &Global, value: &impl serde::Serialize, text: &str) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(value)?,
-        Format::Text => out.line(text)?,
-    }
-    out.finish()
-}
-
-fn table(global: &Global, value: &impl serde::Serialize, head: &[&str], rows: Vec<Vec<String>>) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(value)?,
-        Format::Text => out.table(&std::iter::once(heading(head)).chain(rows).collect::<Vec<_>>())?,
-    }
-    out.finish()
+    global.print(new, &new.token)
 }
 
 fn list(names: &[String]) -> String {
@@ -319,15 +289,15 @@ fn rights(role: &RoleDetails) -> String {
 }
 
 impl RolePermissions {
-    fn into_request(self) -> Result<RoleRights, Failure> {
+    fn request(&self) -> Result<RoleRights, Failure> {
         let on_key = |PermissionArg(info)| RangeRight { right: info.right, keys: Selector::Key(info.prefix) };
-        let mut ranges: Vec<_> = self.keys.into_iter().map(on_key).collect();
+        let mut ranges: Vec<_> = self.keys.iter().cloned().map(on_key).collect();
         for [start, end] in self.ranges.as_chunks().0 {
             let PermissionArg(info) = start.parse().map_err(|error| Failure::usage(format!("--range: {error}")))?;
             let keys = Selector::Range { start: info.prefix, end: Some(end.clone().into()) };
             ranges.push(RangeRight { right: info.right, keys });
         }
-        Ok(RoleRights { rights: self.rights.into_iter().map(|right| right.0).collect(), ranges })
+        Ok(RoleRights { rights: self.rights.iter().map(|right| right.0.clone()).collect(), ranges })
     }
 }
 
@@ -353,7 +323,7 @@ impl AuthCommand {
                     }
                     None => "authentication is enabled".to_owned(),
                 };
-                print_result(global, &reply, &text)
+                global.print(&reply, &text)
             }
             Self::Permissions(Permissions {}) => {
                 let reply = global.client()?.permissions().await?.value;
@@ -368,7 +338,7 @@ impl AuthCommand {
                 for mirrored in &reply.mirrored {
                     text = format!("{text}\nread-only, because it is mirrored: {}", readable(&mirrored.prefix));
                 }
-                print_result(global, &reply, &text)
+                global.print(&reply, &text)
             }
             Self::Enable(Enable { user, setup_secret_file: Some(file), overrides }) => {
                 Box::pin(setup::enable(global, &user, &file, overrides)).await
@@ -389,7 +359,7 @@ impl AuthCommand {
             }
             Self::Disable(Disable {}) => {
                 let reply = global.client()?.disable_auth().await?.value;
-                print_result(global, &reply, "authentication is disabled")
+                global.print(&reply, "authentication is disabled")
             }
             Self::SignIn(SignIn { user, ttl }) => {
                 let client = global.client()?;
@@ -409,66 +379,57 @@ impl AuthCommand {
 impl UserCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
-        match self {
+        let (reply, name) = match self {
             Self::Set(SetUser { name, roles, no_roles, password: prompts }) => {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
                 let password = if prompts { Some(password(&format!("New password for {name}: "))?) } else { None };
-                let reply = client.put_user(&name, &SetUserRequest { roles, password }).await?.value;
-                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
+                (client.put_user(&name, &SetUserRequest { roles, password }).await?.value, name)
             }
             Self::Grant(UserRoles { name, roles }) => {
-                let reply = client.patch_user(&name, &UserPatch { grant: roles, ..UserPatch::default() }).await?.value;
-                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
+                (client.patch_user(&name, &UserPatch { grant: roles, ..UserPatch::default() }).await?.value, name)
             }
             Self::Revoke(UserRoles { name, roles }) => {
-                let reply = client.patch_user(&name, &UserPatch { revoke: roles, ..UserPatch::default() }).await?.value;
-                print_result(global, &reply, &format!("{name} has the roles: {}", list(&reply.roles)))
+                (client.patch_user(&name, &UserPatch { revoke: roles, ..UserPatch::default() }).await?.value, name)
             }
             Self::Remove(RemoveUser { name }) => {
-                print_result(global, &client.delete_user(&name).await?.value, &format!("removed the user {name}"))
+                return global.print(&client.delete_user(&name).await?.value, &format!("removed the user {name}"));
             }
             Self::List(ListUsers {}) => {
                 let reply = client.users().await?.value;
                 let password = |has| if has { "yes" } else { "-" }.to_owned();
                 let rows = reply.users.iter();
                 let rows = rows.map(|user| vec![user.name.clone(), list(&user.roles), password(user.has_password)]);
-                table(global, &reply, &["NAME", "ROLES", "PASSWORD"], rows.collect())
+                return global.print_with(&reply, |out| out.table(&["NAME", "ROLES", "PASSWORD"], rows));
             }
-        }
+        };
+        global.print(&reply, &format!("{name} has the roles: {}", list(&reply.roles)))
     }
 }
 
 impl RoleCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
-        match self {
-            Self::Set(SetRole { role: command }) => {
-                let name = command.name.clone();
-                let reply = client.put_role(&name, &command.into_request()?).await?.value;
-                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
+        let reply = match self {
+            Self::Set(role) => client.put_role(&role.name, &role.request()?).await?.value,
+            Self::Grant(role) => {
+                let patch = RolePatch { grant: role.request()?, ..RolePatch::default() };
+                client.patch_role(&role.name, &patch).await?.value
             }
-            Self::Grant(command) => {
-                let name = command.name.clone();
-                let patch = RolePatch { grant: command.into_request()?, ..RolePatch::default() };
-                let reply = client.patch_role(&name, &patch).await?.value;
-                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
-            }
-            Self::Revoke(command) => {
-                let name = command.name.clone();
-                let patch = RolePatch { revoke: command.into_request()?, ..RolePatch::default() };
-                let reply = client.patch_role(&name, &patch).await?.value;
-                print_result(global, &reply, &format!("{name} allows: {}", rights(&reply)))
+            Self::Revoke(role) => {
+                let patch = RolePatch { revoke: role.request()?, ..RolePatch::default() };
+                client.patch_role(&role.name, &patch).await?.value
             }
             Self::Remove(RemoveRole { name }) => {
-                print_result(global, &client.remove_role(&name).await?.value, &format!("removed the role {name}"))
+                return global.print(&client.remove_role(&name).await?.value, &format!("removed the role {name}"));
             }
             Self::List(ListRoles {}) => {
                 let reply = client.role_details().await?.value;
                 let rows = reply.roles.iter().map(|role| vec![role.name.clone(), rights(role)]);
-                table(global, &reply, &["NAME", "RIGHTS"], rows.collect())
+                return global.print_with(&reply, |out| out.table(&["NAME", "RIGHTS"], rows));
             }
-        }
+        };
+        global.print(&reply, &format!("{} allows: {}", reply.name, rights(&reply)))
     }
 }
 
@@ -483,14 +444,14 @@ impl TokenCommand {
             }
             Self::Revoke(RevokeToken { id }) => {
                 let reply = client.revoke_token(&id).await?.value;
-                print_result(global, &reply, &format!("revoked the token {id} of {}", reply.user))
+                global.print(&reply, &format!("revoked the token {id} of {}", reply.user))
             }
             Self::List(ListTokens {}) => {
                 let reply = client.tokens().await?.value;
                 let rows = reply.tokens.iter().map(|token| {
                     vec![token.id.clone(), token.user.clone(), until(token.expires_unix_ms), token.note.clone()]
                 });
-                table(global, &reply, &["ID", "USER", "EXPIRES", "NOTE"], rows.collect())
+                global.print_with(&reply, |out| out.table(&["ID", "USER", "EXPIRES", "NOTE"], rows))
             }
         }
     }

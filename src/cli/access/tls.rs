@@ -14,7 +14,6 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::config::{InvalidValue, Name};
 use crate::tls::{CertificateAuthority, IssuedCertificate};
@@ -124,12 +123,9 @@ impl Init {
             }
         }
         let written = self.write(&files).map_err(|error| Failure::usage(format!("{}: {error}", self.dir.display())))?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&json!({ "cluster": authority.cluster().as_str(), "files": written }))?,
-            Format::Text => written.iter().try_for_each(|path| out.text(&format!("{path}\n")))?,
-        }
-        out.finish()
+        global.print_with(&json!({ "cluster": authority.cluster().as_str(), "files": written }), |out| {
+            written.iter().try_for_each(|path| out.text(&format!("{path}\n")))
+        })
     }
 
     /// Whether `quorate init --standby-of` has written the directory.

@@ -5,7 +5,6 @@ use serde_json::json;
 use super::location::Location;
 use crate::backup::target::{folder_of, redacted};
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::repository::StoreArgs;
 use crate::recovery::backup_directory::{FORCE_HINT, initialize};
@@ -47,11 +46,9 @@ impl Init {
             Some(command) => format!("archiving is suspended, so resume it within five minutes:\n  {command}"),
             None => "check 'quorate backup status'".to_owned(),
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&json!({ "url": repository.url(), "next_command": next_command }))?,
-            Format::Text => out.text(&format!("initialized {}; {advice}\n", path.display()))?,
-        }
-        out.finish()
+        global.print(
+            &json!({ "url": repository.url(), "next_command": next_command }),
+            &format!("initialized {}; {advice}", path.display()),
+        )
     }
 }

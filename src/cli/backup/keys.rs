@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use super::location::Location;
 use crate::backup::seal::Identities;
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields;
 use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
@@ -77,26 +76,13 @@ impl Check {
         let cluster = location.cluster(&repository, &self.cluster).await?;
         let found = keys::check(&repository, cluster, &identities).await?;
         let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
-        let mut out = global.out();
-        match out.format {
-            Format::Json => {
-                let objects: Vec<Value> =
-                    found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();
-                out.json(&json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable }))?;
-            }
-            Format::Text => {
-                for public in identities.public() {
-                    out.line(&format!("public key  {public}"))?;
-                }
-                out.table(
-                    &found
-                        .iter()
-                        .map(|(name, state)| vec![state_text(state).to_owned(), name.clone()])
-                        .collect::<Vec<_>>(),
-                )?;
-            }
-        }
-        out.finish()?;
+        let objects: Value =
+            found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();
+        let result = json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable });
+        global.print_with(&result, |out| {
+            identities.public().iter().try_for_each(|public| out.line(&format!("public key  {public}")))?;
+            out.table(&[], found.iter().map(|(name, state)| vec![state_text(state).to_owned(), name.clone()]))
+        })?;
         if undecryptable > 0 {
             return Err(Failure::refused(format!(
                 "these keys can't decrypt {undecryptable} of {} objects",

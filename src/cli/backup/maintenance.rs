@@ -3,6 +3,7 @@
 //! Pruning never removes the latest restorable state. A copy never overwrites an object, and resumes after an
 //! interruption.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde_json::{Value, json};
@@ -15,13 +16,12 @@ use crate::backup::copy::{self, CopyError, CopySummary, ReencryptOptions};
 use crate::backup::layout::cluster_name;
 use crate::backup::probe::ProbeError;
 use crate::backup::prune::{self, PruneError, PruneOptions, PruneSummary};
-use crate::backup::repository::Repository;
+use crate::backup::repository::{ObjectInfo, Repository};
 use crate::backup::retention::Reason;
 use crate::backup::seal::Recipients;
 use crate::backup::transfer::StoreDataError;
 use crate::backup::trim::TrimError;
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, size};
 use crate::cli::support::interrupt::interruptible;
@@ -110,60 +110,50 @@ fn prune_failure(repository: &Repository, error: &PruneError) -> Error {
 }
 
 fn print(global: &Global, pruned: &PruneSummary, dry_run: bool) -> Result<(), Failure> {
-    let mut out = global.out();
-    let bytes =
-        |objects: &[crate::backup::repository::ObjectInfo]| objects.iter().map(|object| object.bytes).sum::<u64>();
-    let reasons =
-        |reasons: &std::collections::BTreeSet<Reason>| reasons.iter().map(|reason| reason.name()).collect::<Vec<_>>();
-    match out.format {
-        Format::Json => {
-            let names = |objects: &[crate::backup::repository::ObjectInfo]| {
-                objects.iter().map(|object| object.name.clone()).collect::<Vec<_>>()
-            };
-            let kept: serde_json::Map<String, Value> =
-                pruned.plan.kept.iter().map(|(name, why)| (name.clone(), json!(reasons(why)))).collect();
-            out.json(&json!({
-                "dry_run": dry_run,
-                "kept": kept,
-                "taken_out": pruned.plan.drops.iter().map(|object| &object.name).collect::<Vec<_>>(),
-                "deleted": names(&pruned.deleted),
-                "waiting": names(&pruned.waiting),
-                "lost": names(&pruned.lost),
-                "manifests_deleted": pruned.manifests,
-                "proofs_deleted": pruned.proofs,
-            }))?;
+    let bytes = |objects: &[ObjectInfo]| objects.iter().map(|object| object.bytes).sum::<u64>();
+    let names = |objects: &[ObjectInfo]| objects.iter().map(|object| object.name.clone()).collect::<Vec<_>>();
+    let reasons = |reasons: &BTreeSet<Reason>| reasons.iter().map(|reason| reason.name()).collect::<Vec<_>>();
+    let kept: Value = pruned.plan.kept.iter().map(|(name, why)| (name.clone(), json!(reasons(why)))).collect();
+    let result = json!({
+        "dry_run": dry_run,
+        "kept": kept,
+        "taken_out": pruned.plan.drops.iter().map(|object| &object.name).collect::<Vec<_>>(),
+        "deleted": names(&pruned.deleted),
+        "waiting": names(&pruned.waiting),
+        "lost": names(&pruned.lost),
+        "manifests_deleted": pruned.manifests,
+        "proofs_deleted": pruned.proofs,
+    });
+    global.print_with(&result, |out| {
+        let would = if dry_run { "would be " } else { "" };
+        for (name, why) in pruned.plan.kept.iter().filter(|(name, _)| name.contains("/full/")) {
+            out.line(&format!("kept       {name} ({})", reasons(why).join(", ")))?;
         }
-        Format::Text => {
-            let would = if dry_run { "would be " } else { "" };
-            for (name, why) in pruned.plan.kept.iter().filter(|(name, _)| name.contains("/full/")) {
-                out.line(&format!("kept       {name} ({})", reasons(why).join(", ")))?;
-            }
-            for object in &pruned.plan.drops {
-                out.line(&format!("dropped    {} ({})", object.name, size(object.bytes)))?;
-            }
-            for object in &pruned.deleted {
-                out.line(&format!("deleted    {} ({})", object.name, size(object.bytes)))?;
-            }
+        for object in &pruned.plan.drops {
+            out.line(&format!("dropped    {} ({})", object.name, size(object.bytes)))?;
+        }
+        for object in &pruned.deleted {
+            out.line(&format!("deleted    {} ({})", object.name, size(object.bytes)))?;
+        }
+        out.line(&format!(
+            "\n{} objects {would}kept, {} {would}dropped, {} ({}) {would}deleted, {} ({}) in their grace period",
+            pruned.plan.kept.len(),
+            pruned.plan.drops.len(),
+            pruned.deleted.len(),
+            size(bytes(&pruned.deleted)),
+            pruned.waiting.len(),
+            size(bytes(&pruned.waiting)),
+        ))?;
+        if !pruned.lost.is_empty() {
             out.line(&format!(
-                "\n{} objects {would}kept, {} {would}dropped, {} ({}) {would}deleted, {} ({}) in their grace period",
-                pruned.plan.kept.len(),
-                pruned.plan.drops.len(),
-                pruned.deleted.len(),
-                size(bytes(&pruned.deleted)),
-                pruned.waiting.len(),
-                size(bytes(&pruned.waiting)),
-            ))?;
-            if !pruned.lost.is_empty() {
-                out.line(&format!(
-                    "{} objects ({}) predate this archive and are kept: they belong to an earlier archive whose manifests \
+                "{} objects ({}) predate this archive and are kept: they belong to an earlier archive whose manifests \
                      are lost; --lost removes them",
-                    pruned.lost.len(),
-                    size(bytes(&pruned.lost)),
-                ))?;
-            }
+                pruned.lost.len(),
+                size(bytes(&pruned.lost)),
+            ))?;
         }
-    }
-    out.finish()
+        Ok(())
+    })
 }
 
 /// Copy a cluster's archive to another repository, optionally re-encrypting it

@@ -11,14 +11,14 @@ use crate::backup::manifest::Object;
 use crate::backup::plan;
 use crate::backup::report::{self, ReportKind, StoredReport};
 use crate::backup::repository::Repository;
-use crate::cli::output::Format;
+use crate::cli::output::known;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size, time};
 use crate::cli::support::repository::{ClusterArg, StoreArgs};
 use crate::cli::{Failure, Output};
 use crate::recovery::catalogues::{self, ClusterArchive, ReadableArchive};
 use crate::recovery::{Error, ErrorKind, store_failure};
-use crate::types::{ClusterId, Revision, WallTime};
+use crate::types::{ClusterId, WallTime};
 
 /// List the clusters that have an archive in a repository
 #[derive(Debug, clap::Args)]
@@ -48,22 +48,10 @@ impl List {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let repository = Location::resolve(global, &self.repository, &self.store).await?.open()?;
         let clusters = catalogues::read_all(&repository).await?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => {
-                let clusters: Vec<Value> =
-                    clusters.iter().map(|found| Value::Object(fields::object(listed(found)))).collect();
-                out.json(&json!({ "repository": repository.url(), "clusters": clusters }))?;
-            }
-            Format::Text => {
-                let mut rows = vec![
-                    ["CLUSTER", "WRITTEN", "FULLS", "LOG", "BYTES", "CAN BE RESTORED"].map(str::to_owned).to_vec(),
-                ];
-                rows.extend(clusters.iter().map(row));
-                out.table(&rows)?;
-            }
-        }
-        out.finish()?;
+        let listed: Vec<_> = clusters.iter().map(|found| fields::object(listed(found))).collect();
+        global.print_with(&json!({ "repository": repository.url(), "clusters": listed }), |out| {
+            out.table(&["CLUSTER", "WRITTEN", "FULLS", "LOG", "BYTES", "CAN BE RESTORED"], clusters.iter().map(row))
+        })?;
         // Corruption shows in the cluster's row. An unavailable store fails the command, because the result is unknown.
         match clusters.into_iter().find_map(|(_, read)| read.err().filter(is_unavailable)) {
             Some(failure) => Err(failure.into()),
@@ -115,7 +103,7 @@ fn row((cluster, read): &ClusterArchive) -> Vec<String> {
     let restorable = if windows.is_empty() { "nothing".to_owned() } else { windows.join("; ") };
     vec![
         cluster_name(catalogue.cluster()),
-        written(catalogue).unwrap_or_else(|| "-".to_owned()),
+        known(written(catalogue)),
         catalogue.fulls().len().to_string(),
         catalogue.segments().len().to_string(),
         size(bytes(catalogue.objects())),
@@ -146,19 +134,12 @@ impl Show {
         let ReadableArchive { catalogue, gap } = catalogues::read_to_gap(&repository, cluster).await?;
         let gaps = gaps(&catalogue);
         let reports = latest_reports(&repository, catalogue.cluster()).await?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => {
-                let mut fields = fields::object(summary_fields(&catalogue));
-                fields.insert("gaps".into(), json!(gaps));
-                fields.extend(gap.iter().map(|gap| ("error".into(), json!(gap))));
-                fields.insert("proofs".into(), json!(reports));
-                fields.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
-                out.json(&fields)?;
-            }
-            Format::Text => text(&mut out, &catalogue, &gaps, &reports)?,
-        }
-        out.finish()?;
+        let mut fields = fields::object(summary_fields(&catalogue));
+        fields.insert("gaps".into(), json!(gaps));
+        fields.extend(gap.iter().map(|gap| ("error".into(), json!(gap))));
+        fields.insert("proofs".into(), json!(reports));
+        fields.insert("objects".into(), json!(catalogue.objects().collect::<Vec<_>>()));
+        global.print_with(&fields, |out| text(out, &catalogue, &gaps, &reports))?;
         gap.map_or(Ok(()), |gap| Err(Failure::integrity(format!("{}: {gap}", repository.url()))))
     }
 }
@@ -197,16 +178,14 @@ fn text(out: &mut Output, catalogue: &Catalogue, gaps: &[(u64, u64)], reports: &
         out.line(&format!("{:<13} {passed} at {at}{level}", format!("{}:", report.kind.name())))?;
     }
     out.line("")?;
-    let mut rows = vec![["FULL", "INDEX", "REVISION", "WRITTEN", "BYTES"].map(str::to_owned).to_vec()];
-    rows.extend(catalogue.fulls().into_iter().map(|full| {
-        let revision = full.state.map(|state| Revision::new(state.revision).to_string());
+    let rows = catalogue.fulls().into_iter().map(|full| {
         vec![
             full.name.rsplit('/').next().unwrap_or_default().to_owned(),
             full.last.index.to_string(),
-            revision.unwrap_or_else(|| "-".to_owned()),
-            full.times.map_or_else(|| "-".to_owned(), |(at, _)| time(WallTime::new(at))),
+            known(full.state.map(|state| state.revision)),
+            known(full.times.map(|(at, _)| time(WallTime::new(at)))),
             size(full.bytes),
         ]
-    }));
-    out.table(&rows)
+    });
+    out.table(&["FULL", "INDEX", "REVISION", "WRITTEN", "BYTES"], rows)
 }

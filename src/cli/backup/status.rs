@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, heading, known};
+use crate::cli::output::known;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::ago;
 use crate::clock;
@@ -18,6 +18,10 @@ const SETTLED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often `--wait` checks whether the snapshot is archived.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The heading of the status table.
+const COLUMNS: [&str; 11] =
+    ["NAME", "STORE", "ARCHIVES", "RPO", "REVISION", "LAST FULL", "VERIFIED", "DRILLED", "HELD", "OBJECTS", "BYTES"];
 
 /// Show the status of each backup target
 ///
@@ -45,37 +49,16 @@ pub(in crate::cli) struct Run {
 impl Status {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let backups = global.client()?.backups().await?.value;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&backups)?,
-            Format::Text if backups.backups.is_empty() => {
-                out.line(
+        global.print_with(&backups, |out| {
+            if backups.backups.is_empty() {
+                return out.line(
                     "there are no backup targets; run 'quorate backup add', or add a [[backup]] block to the nodes' \
-                 configuration",
-                )?;
+                     configuration",
+                );
             }
-            Format::Text => {
-                let columns = [
-                    "NAME",
-                    "STORE",
-                    "ARCHIVES",
-                    "RPO",
-                    "REVISION",
-                    "LAST FULL",
-                    "VERIFIED",
-                    "DRILLED",
-                    "HELD",
-                    "OBJECTS",
-                    "BYTES",
-                ];
-                let rows = std::iter::once(heading(&columns)).chain(backups.backups.iter().map(row));
-                out.table(&rows.collect::<Vec<_>>())?;
-                for line in backups.backups.iter().flat_map(problems) {
-                    out.line(&line)?;
-                }
-            }
-        }
-        out.finish()?;
+            out.table(&COLUMNS, backups.backups.iter().map(row))?;
+            backups.backups.iter().flat_map(problems).try_for_each(|line| out.line(&line))
+        })?;
         match backups.backups.iter().find(|backup| backup.active.is_none()) {
             None => Ok(()),
             Some(backup) => Err(Failure::unavailable(format!("no node is archiving to {}", backup.name))),
@@ -138,16 +121,10 @@ impl Run {
             )
         };
         let before = snapshot_status().await?.0.map(|full| full.time_unix_ms);
-        let mut out = global.out();
         let mut accepted = client.run_backup(&self.name).await?.value;
         if !self.wait {
-            match out.format {
-                Format::Json => out.json(&accepted)?,
-                Format::Text => {
-                    out.line(&format!("node {} is uploading a full snapshot to {}", accepted.node, accepted.name))?;
-                }
-            }
-            return out.finish();
+            let text = format!("node {} is uploading a full snapshot to {}", accepted.node, accepted.name);
+            return global.print(&accepted, &text);
         }
         let deadline = clock::now() + self.patience.0;
         let mut settled = clock::now() + SETTLED_AFTER;
@@ -158,13 +135,7 @@ impl Run {
             // Without new writes the snapshot keeps its timestamp, so an idle archiver also counts as done.
             let done = |at: u64| Some(at) != before || is_idle && clock::now() >= settled;
             if let Some(full) = full.filter(|full| done(full.time_unix_ms)) {
-                match out.format {
-                    Format::Json => out.json(&full)?,
-                    Format::Text => {
-                        out.line(&format!("archived at revision {}, {} bytes", full.revision, full.bytes))?;
-                    }
-                }
-                return out.finish();
+                return global.print(&full, &format!("archived at revision {}, {} bytes", full.revision, full.bytes));
             }
             if clock::now() >= deadline {
                 return Err(Failure::unavailable("the full snapshot is not archived yet; see 'quorate backup status'"));

@@ -8,7 +8,6 @@
 use serde_json::{Map, Number, Value};
 
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::client::BackupChangeOptions;
 use crate::wire::{BackupChangeReply, StoreInfo};
@@ -192,25 +191,20 @@ fn describe_store(store: &StoreInfo) -> String {
 }
 
 fn print(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(changed)?,
-        Format::Text => {
-            let name = &changed.name;
-            if let Some(store) = &changed.store {
-                out.line(&describe_store(store))?;
-            }
-            for warning in &changed.warnings {
-                out.line(&format!("warning: {warning}"))?;
-            }
-            out.line(&match (changed.dry_run, changed.declared.is_some()) {
-                (true, _) => format!("{name} was not changed: this was a dry run"),
-                (false, true) => format!("the backup target {name} is saved; see 'quorate backup status'"),
-                (false, false) => format!("removed the backup target {name}; its archive is kept"),
-            })?;
+    global.print_with(changed, |out| {
+        let name = &changed.name;
+        if let Some(store) = &changed.store {
+            out.line(&describe_store(store))?;
         }
-    }
-    out.finish()
+        for warning in &changed.warnings {
+            out.line(&format!("warning: {warning}"))?;
+        }
+        out.line(&match (changed.dry_run, changed.declared.is_some()) {
+            (true, _) => format!("{name} was not changed: this was a dry run"),
+            (false, true) => format!("the backup target {name} is saved; see 'quorate backup status'"),
+            (false, false) => format!("removed the backup target {name}; its archive is kept"),
+        })
+    })
 }
 
 #[cfg(test)]

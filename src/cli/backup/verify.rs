@@ -10,7 +10,6 @@ use super::check::CheckArgs;
 use crate::backup::layout::cluster_name;
 use crate::backup::verify::{Level, Progress, Report, Severity};
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size};
 use crate::cli::support::progress::bytes_bar;
@@ -82,32 +81,22 @@ fn fields_of(report: &Report) -> Vec<Field> {
 }
 
 fn print(global: &Global, report: &Report) -> Result<(), Failure> {
-    let mut out = global.out();
     let fields = fields_of(report);
-    match out.format {
-        Format::Json => {
-            let findings = report.findings.iter().map(|finding| {
-                json!({
-                    "damage": finding.severity == Severity::Damage,
-                    "object": finding.object,
-                    "what": finding.what,
-                    "advice": finding.advice,
-                })
-            });
-            let mut fields = fields::object(fields);
-            fields.insert("findings".into(), Value::Array(findings.collect()));
-            out.json(&fields)?;
+    let findings = report.findings.iter().map(|finding| {
+        json!({
+            "damage": finding.severity == Severity::Damage,
+            "object": finding.object,
+            "what": finding.what,
+            "advice": finding.advice,
+        })
+    });
+    let all = fields.iter().cloned().chain([("findings", findings.collect())]);
+    global.print_with(&fields::object(all), |out| {
+        out.text(&fields::lines(&fields, Value::to_string))?;
+        let waste = report.orphans.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
+        if waste > 0 {
+            out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;
         }
-        Format::Text => {
-            out.text(&fields::lines(&fields, Value::to_string))?;
-            let waste = report.orphans.iter().fold(0_u64, |sum, object| sum.saturating_add(object.bytes));
-            if waste > 0 {
-                out.line(&format!("\n{} of objects are orphaned; 'quorate backup prune' removes them", size(waste)))?;
-            }
-            for finding in &report.findings {
-                out.line(&format!("\n{}: {finding}", finding.label()))?;
-            }
-        }
-    }
-    out.finish()
+        report.findings.iter().try_for_each(|finding| out.line(&format!("\n{}: {finding}", finding.label())))
+    })
 }

@@ -3,7 +3,6 @@
 //! The exit code is 0 only if every member answered and none has an alarm.
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, heading};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::ago;
 use crate::wire::AlarmInfo;
@@ -18,18 +17,14 @@ pub(in crate::cli) struct Alarms {}
 impl Alarms {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let reply = global.client()?.alarms().await?.value;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text if reply.alarms.is_empty() && reply.silent.is_empty() => out.line("no alarms")?,
-            Format::Text if reply.alarms.is_empty() => {}
-            Format::Text => {
-                let rows = std::iter::once(heading(&["ALARM", "ABOUT", "NODE", "SINCE", "WHAT"]));
-                out.table(&rows.chain(reply.alarms.iter().map(row)).collect::<Vec<_>>())?;
-                reply.alarms.iter().try_for_each(|alarm| out.line(&advice(alarm)))?;
+        global.print_with(&reply, |out| match (reply.alarms.is_empty(), reply.silent.is_empty()) {
+            (true, true) => out.line("no alarms"),
+            (true, false) => Ok(()),
+            (false, _) => {
+                out.table(&["ALARM", "ABOUT", "NODE", "SINCE", "WHAT"], reply.alarms.iter().map(row))?;
+                reply.alarms.iter().try_for_each(|alarm| out.line(&advice(alarm)))
             }
-        }
-        out.finish()?;
+        })?;
         let silent = match reply.silent.as_slice() {
             [] => String::new(),
             silent => format!("{} did not answer, so alarms may be missing", silent.join(", ")),

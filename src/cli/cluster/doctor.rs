@@ -2,10 +2,11 @@
 
 mod bundle;
 
+use std::iter::once;
 use std::path::PathBuf;
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, Output, heading};
+use crate::cli::output::{Output, known};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
 use crate::diagnosis::{self, CertificateExpiry, Diagnosis};
@@ -43,41 +44,37 @@ impl Doctor {
         let client = global.client()?;
         let connect = |url: &str| global.client_once(url);
         let diagnosis = Box::pin(diagnosis::examine(&client, global.endpoints()?, connect)).await?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&diagnosis)?,
-            Format::Text => show(&mut out, &diagnosis)?,
-        }
-        out.finish()
+        global.print_with(&diagnosis, |out| show(out, &diagnosis))
     }
 }
 
 fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
-    let mut rows = vec![["NAME", "ROLE", "ZONE", "FSYNC", "CLOCK", "COMMIT", "VERSION"].map(str::to_owned).to_vec()];
-    for member in &diagnosis.members {
+    let members = diagnosis.members.iter();
+    let rows = members.clone().map(|member| {
         let clock = member.clock_offset_ms.zip(member.clock_error_ms);
-        rows.push(vec![
+        vec![
             member.name.clone(),
             member.role.to_owned(),
-            dash(Some(member.zone.clone()).filter(|zone| !zone.is_empty())),
+            known(Some(&member.zone).filter(|zone| !zone.is_empty())),
             millis(member.fsync_ms),
-            dash(clock.map(|(offset, error)| format!("{offset:+.0} ± {error:.0} ms"))),
+            known(clock.map(|(offset, error)| format!("{offset:+.0} ± {error:.0} ms"))),
             millis(member.commit_ms),
-            dash(member.version.clone()),
-        ]);
-    }
-    out.table(&rows)?;
+            known(member.version.as_ref()),
+        ]
+    });
+    out.table(&["NAME", "ROLE", "ZONE", "FSYNC", "CLOCK", "COMMIT", "VERSION"], rows)?;
     out.line("")?;
-    let mut rows = vec![vec!["RTT TO".to_owned()]];
-    rows[0].extend(diagnosis.members.iter().map(|member| member.name.clone()));
-    for (from, times) in diagnosis.members.iter().zip(&diagnosis.rtt_ms) {
-        let mut row = vec![from.name.clone()];
-        row.extend(times.iter().map(|time| millis(*time)));
-        rows.push(row);
-    }
-    out.table(&rows)?;
+    let columns: Vec<&str> = once("RTT TO").chain(members.clone().map(|member| member.name.as_str())).collect();
+    let rows = members.clone().zip(&diagnosis.rtt_ms);
+    let rows = rows.map(|(from, times)| once(from.name.clone()).chain(times.iter().copied().map(millis)).collect());
+    out.table(&columns, rows)?;
     out.line("")?;
-    show_expiries(out, diagnosis)?;
+    if members.clone().any(|member| member.expiry != CertificateExpiry::default()) {
+        let rows =
+            members.map(|one| vec![one.name.clone(), known(one.expiry.node.map(time)), known(one.expiry.ca.map(time))]);
+        out.table(&["NAME", "CERTIFICATE EXPIRES", "CA EXPIRES"], rows)?;
+        out.line("")?;
+    }
     if let Some(timers) = &diagnosis.timers {
         out.line(&format!(
             "timers: heartbeat {} ms, election {} to {} ms; suitable for round trips of up to {} ms",
@@ -102,23 +99,6 @@ fn show(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Shows nothing for a cluster without TLS.
-fn show_expiries(out: &mut Output, diagnosis: &Diagnosis) -> Result<(), Failure> {
-    if diagnosis.members.iter().all(|member| member.expiry == CertificateExpiry::default()) {
-        return Ok(());
-    }
-    let mut rows = vec![heading(&["NAME", "CERTIFICATE EXPIRES", "CA EXPIRES"])];
-    for member in &diagnosis.members {
-        rows.push(vec![member.name.clone(), dash(member.expiry.node.map(time)), dash(member.expiry.ca.map(time))]);
-    }
-    out.table(&rows)?;
-    out.line("")
-}
-
-fn dash(value: Option<String>) -> String {
-    value.unwrap_or_else(|| "-".to_owned())
-}
-
 fn millis(value: Option<f64>) -> String {
-    dash(value.map(|value| format!("{value:.1} ms")))
+    known(value.map(|value| format!("{value:.1} ms")))
 }

@@ -2,7 +2,6 @@
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, heading};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
 use crate::types::WallTime;
@@ -22,16 +21,9 @@ pub(in crate::cli) struct Events {
 impl Events {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let mut reply = global.client()?.cluster_events().await?.value;
-        let mut out = global.out();
         reply.events.truncate(self.limit.map_or(usize::MAX, |limit| limit as usize));
-        let head = heading(&["TIME", "EVENT", "NODE", "DETAIL"]);
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text => {
-                out.table(&std::iter::once(head).chain(reply.events.iter().map(row)).collect::<Vec<_>>())?;
-            }
-        }
-        out.finish()?;
+        global
+            .print_with(&reply, |out| out.table(&["TIME", "EVENT", "NODE", "DETAIL"], reply.events.iter().map(row)))?;
         if !reply.silent.is_empty() {
             note(&format!("{} did not respond, so events may be missing", reply.silent.join(", ")));
         }

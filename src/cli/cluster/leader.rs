@@ -2,9 +2,8 @@
 
 use super::member;
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
-use crate::wire::{LeaderReply, MemberInfo, ViewSource};
+use crate::wire::{MemberInfo, ViewSource};
 
 /// Show the leader, or transfer leadership (planned failover)
 #[derive(Debug, clap::Subcommand)]
@@ -52,14 +51,7 @@ async fn show(global: &Global) -> Result<(), Failure> {
     let Some(leader) = cluster.members.iter().find(leads) else {
         return Err(Failure::unavailable("no leader answers; 'quorate member list' shows which members are reachable"));
     };
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(leader)?,
-        Format::Text => {
-            out.text(&format!("{} (id {}) is the leader in term {}\n", leader.name, leader.id, cluster.term))?;
-        }
-    }
-    out.finish()
+    global.print(leader, &format!("{} (id {}) is the leader in term {}", leader.name, leader.id, cluster.term))
 }
 
 async fn preview(global: &Global, to: &str) -> Result<(), Failure> {
@@ -68,30 +60,20 @@ async fn preview(global: &Global, to: &str) -> Result<(), Failure> {
     let preview = client.preview_leadership_transfer(id).await?.value;
     let from = &preview.leader.name;
     let to = &preview.to.name;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&preview)?,
-        Format::Text if preview.would_move => {
-            let lag = preview.lag_entries;
-            out.line(&format!("dry run: leadership would move from {from} to {to}, which lags by {lag} log entries"))?;
-            preview.warnings.iter().try_for_each(|warning| out.line(&format!("warning: {warning}")))?;
+    global.print_with(&preview, |out| {
+        if !preview.would_move {
+            return out.line(&format!("dry run: {to} is already the leader"));
         }
-        Format::Text => out.line(&format!("dry run: {to} is already the leader"))?,
-    }
-    out.finish()
+        let lag = preview.lag_entries;
+        out.line(&format!("dry run: leadership would move from {from} to {to}, which lags by {lag} log entries"))?;
+        preview.warnings.iter().try_for_each(|warning| out.line(&format!("warning: {warning}")))
+    })
 }
 
 async fn transfer(global: &Global, to: &str) -> Result<(), Failure> {
     let client = global.client()?;
     let id = member::find(&client.cluster().await?.value, to)?;
-    let LeaderReply { leader, term, moved } = client.transfer_leadership(id).await?.value;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&LeaderReply { leader, term, moved })?,
-        Format::Text => {
-            let how = if moved { "is now the leader" } else { "was already the leader" };
-            out.text(&format!("{} (id {}) {how} in term {term}\n", leader.name, leader.id))?;
-        }
-    }
-    out.finish()
+    let reply = client.transfer_leadership(id).await?.value;
+    let how = if reply.moved { "is now the leader" } else { "was already the leader" };
+    global.print(&reply, &format!("{} (id {}) {how} in term {}", reply.leader.name, reply.leader.id, reply.term))
 }

@@ -2,10 +2,9 @@
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::types::Revision;
-use crate::wire::{CompactReply, FormatInfo, LevelReply, StatusReply};
+use crate::wire::{CompactReply, FormatInfo};
 
 /// Show or raise the format level, for rolling upgrades and downgrades
 ///
@@ -30,8 +29,8 @@ pub(in crate::cli) struct LevelShow {}
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate level raise")]
 pub(in crate::cli) struct LevelRaise {
-    /// The new level [default: the newest that the contacted node supports]
-    #[arg(value_name = "LEVEL")]
+    /// The new level, 12 or later [default: the newest that the contacted node supports]
+    #[arg(value_name = "LEVEL", value_parser = clap::value_parser!(u8).range(12..))]
     to: Option<u8>,
 }
 
@@ -50,8 +49,18 @@ pub(in crate::cli) struct Compact {
 impl LevelCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Show(LevelShow {}) => show(global).await,
-            Self::Raise(LevelRaise { to }) => raise(global, to).await,
+            Self::Show(LevelShow {}) => {
+                let format = format(global).await?;
+                global.print(&format, &describe(&format))
+            }
+            Self::Raise(LevelRaise { to }) => {
+                let to = match to {
+                    Some(to) => to,
+                    None => format(global).await?.newest,
+                };
+                let reply = global.client()?.raise_level(to).await?.value;
+                global.print(&reply, &format!("format level {}", reply.level))
+            }
         }
     }
 }
@@ -64,12 +73,7 @@ async fn format(global: &Global) -> Result<FormatInfo, Failure> {
             "{name} is starting, and does not know the format level yet; try again, or use another --endpoint"
         )));
     }
-    format_of(&status)
-}
-
-fn format_of(status: &StatusReply) -> Result<FormatInfo, Failure> {
-    let older = || format!("{} runs a version without format levels; choose a newer node with --endpoint", status.name);
-    status.format.clone().ok_or_else(|| Failure::usage(older()))
+    status.format.ok_or_else(|| Failure::usage(format!("{} reports no format level; upgrade it", status.name)))
 }
 
 /// A one-line status of the format level.
@@ -85,30 +89,6 @@ pub(in crate::cli) fn describe(FormatInfo { level, newest, held_back_by }: &Form
     format!("format level {level}; {more}")
 }
 
-async fn show(global: &Global) -> Result<(), Failure> {
-    let format = format(global).await?;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&format)?,
-        Format::Text => out.text(&format!("{}\n", describe(&format)))?,
-    }
-    out.finish()
-}
-
-async fn raise(global: &Global, to: Option<u8>) -> Result<(), Failure> {
-    let to = match to {
-        Some(to) => to,
-        None => format_of(&global.client()?.status().await?.value)?.newest,
-    };
-    let LevelReply { level } = global.client()?.raise_level(to).await?.value;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&LevelReply { level })?,
-        Format::Text => out.text(&format!("format level {level}\n"))?,
-    }
-    out.finish()
-}
-
 impl Compact {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let reply = global.client()?.compact(Revision::new(self.revision)).await?.value;
@@ -116,11 +96,6 @@ impl Compact {
         if compacted_revision < self.revision {
             note("a feed has undelivered changes, which are compacted after their delivery; see 'quorate sync list'");
         }
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text => out.text(&format!("history begins at revision {compacted_revision}\n"))?,
-        }
-        out.finish()
+        global.print(&reply, &format!("history begins at revision {compacted_revision}"))
     }
 }

@@ -3,7 +3,8 @@
 //! A member is selected by name or id, and an ambiguous selection is rejected. `--dry-run` changes nothing.
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, Output, heading, known};
+use crate::cli::failure::note;
+use crate::cli::output::{Format, known};
 use crate::cli::support::connect::Global;
 use crate::client::MemberOptions;
 use crate::config::{BaseUrl, HostPort, Name};
@@ -262,40 +263,26 @@ async fn update(global: &Global, member: &str, change: &UpdateMemberRequest, how
 
 /// Prints the result of a change or a dry run, with the quorum before and after.
 fn show(global: &Global, member: &str, reply: &MemberChangeReply, done: &str) -> Result<(), Failure> {
-    let mut out = global.out();
-    if out.format == Format::Json {
-        out.json(reply)?;
-        return out.finish();
-    }
     let id = reply.id.map_or_else(String::new, |id| format!(" (id {id})"));
     let what = if reply.dry_run { "is not changed; this is what would happen" } else { done };
-    out.text(&format!("{member}{id} {what}\n"))?;
-    report(&mut out, &reply.before, &reply.after)?;
-    out.finish()?;
-    for warning in &reply.warnings {
-        crate::cli::failure::note(warning);
-    }
+    global.print_with(reply, |out| {
+        out.line(&format!("{member}{id} {what}"))?;
+        let rows = [quorum_row("before", &reply.before), quorum_row("after", &reply.after)];
+        out.table(&["", "VOTERS", "NEEDED", "REACHABLE", "MAY FAIL", "ZONES"], rows)
+    })?;
+    reply.warnings.iter().filter(|_| global.output == Format::Text).for_each(|warning| note(warning));
     Ok(())
 }
 
-fn report(out: &mut Output, before: &QuorumReport, after: &QuorumReport) -> Result<(), Failure> {
-    let mut rows = vec![heading(&["", "VOTERS", "NEEDED", "REACHABLE", "MAY FAIL", "ZONES"])];
-    for (when, report) in [("before", before), ("after", after)] {
-        let zones = report.zones.iter().map(|zone| {
-            let name = if zone.zone.is_empty() { "-" } else { &zone.zone };
-            let learners = if zone.learners > 0 { format!("+{}", zone.learners) } else { String::new() };
-            format!("{name}:{}{learners}", zone.voters)
-        });
-        rows.push(vec![
-            when.to_owned(),
-            report.voters.to_string(),
-            report.needed.to_string(),
-            report.reachable.to_string(),
-            report.spare.to_string(),
-            zones.collect::<Vec<_>>().join(" "),
-        ]);
-    }
-    out.table(&rows)
+fn quorum_row(when: &str, report: &QuorumReport) -> Vec<String> {
+    let QuorumReport { voters, needed, reachable, spare, .. } = report;
+    let zones = report.zones.iter().map(|zone| {
+        let name = if zone.zone.is_empty() { "-" } else { &zone.zone };
+        let learners = if zone.learners > 0 { format!("+{}", zone.learners) } else { String::new() };
+        format!("{name}:{}{learners}", zone.voters)
+    });
+    let zones = zones.collect::<Vec<_>>().join(" ");
+    vec![when.to_owned(), voters.to_string(), needed.to_string(), reachable.to_string(), spare.to_string(), zones]
 }
 
 async fn list(global: &Global) -> Result<(), Failure> {
@@ -307,7 +294,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
         return out.finish();
     }
     let columns = ["ID", "NAME", "ROLE", "ZONE", "PRIORITY", "PEER", "CLIENT", "REACHABLE", "LAG", "RTT", "VERSION"];
-    let mut rows = vec![heading(&columns)];
+    let mut rows = Vec::new();
     for member in &cluster.members {
         let role = match (member.role, member.pending) {
             (MemberRole::Voter, _) if cluster.leader == Some(member.id) => "leader",
@@ -330,13 +317,13 @@ async fn list(global: &Global) -> Result<(), Failure> {
             known(member.version.as_ref()),
         ]);
     }
-    out.table(&rows)?;
+    out.table(&columns, rows)?;
     out.finish()?;
     if let Some(witness) = crate::diagnosis::witness::describe(&overview) {
-        crate::cli::failure::note(&witness);
+        note(&witness);
     }
     if cluster.view == ViewSource::Local {
-        crate::cli::failure::note("no leader answers; this is the local view of the node that was asked");
+        note("no leader answers; this is the local view of the node that was asked");
     }
     Ok(())
 }

@@ -5,7 +5,7 @@
 use std::ffi::OsString;
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, heading, known, readable};
+use crate::cli::output::{known, readable};
 use crate::cli::support::connect::{Global, key};
 use crate::cli::support::fields::size;
 use crate::config::Size;
@@ -63,12 +63,18 @@ impl QuotaCommand {
             Self::Set(Set { prefix, limit, force }) => {
                 let prefix = prefix_of(prefix)?;
                 let quota = global.client()?.set_quota(prefix.as_ref(), limit.0, force).await?.value;
-                print(global, &quota, &describe(&quota))
+                global.print(&quota, &describe(&quota))
             }
-            Self::List(List {}) => list(global).await,
+            Self::List(List {}) => {
+                let reply = global.client()?.quotas().await?.value;
+                // The whole store comes first, whether or not it has a quota.
+                let others = reply.quotas.iter().filter(|quota| !quota.prefix.is_empty());
+                let rows = std::iter::once(&reply.total).chain(others).map(row);
+                global.print_with(&reply, |out| out.table(&["PREFIX", "LIMIT", "USED", "FULL"], rows))
+            }
             Self::Delete(Delete { prefix }) => {
                 let quota = global.client()?.delete_quota(prefix_of(prefix)?.as_ref()).await?.value;
-                print(global, &quota, &format!("removed the quota for {}", subject(&quota)))
+                global.print(&quota, &format!("removed the quota for {}", subject(&quota)))
             }
         }
     }
@@ -99,30 +105,6 @@ pub(in crate::cli) fn describe(quota: &QuotaInfo) -> String {
             )
         }
     }
-}
-
-fn print(global: &Global, quota: &QuotaInfo, text: &str) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(quota)?,
-        Format::Text => out.line(text)?,
-    }
-    out.finish()
-}
-
-async fn list(global: &Global) -> Result<(), Failure> {
-    let reply = global.client()?.quotas().await?.value;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&reply)?,
-        Format::Text => {
-            // The whole store comes first, whether or not it has a quota.
-            let others = reply.quotas.iter().filter(|quota| !quota.prefix.is_empty());
-            let rows = std::iter::once(&reply.total).chain(others).map(row);
-            out.table(&std::iter::once(heading(&["PREFIX", "LIMIT", "USED", "FULL"])).chain(rows).collect::<Vec<_>>())?;
-        }
-    }
-    out.finish()
 }
 
 fn row(quota: &QuotaInfo) -> Vec<String> {

@@ -10,7 +10,7 @@ use self::split::Replies;
 use super::{level, quota};
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, heading, known};
+use crate::cli::output::{Format, known};
 use crate::cli::support::connect::Global;
 use crate::cli::transfer::sync;
 use crate::client::{Client, Error, Response};
@@ -134,10 +134,9 @@ impl Status {
         let all_reject = replies
             .iter()
             .all(|reply| matches!(reply, Err(Error::Refused(problem)) if problem.is_certificate_rejection()));
-        let reports_formats = replies.iter().flatten().any(|status| status.value.format.is_some());
         let responding = replies.iter().position(Result::is_ok).map(|at| &clients[positions[at]]);
         let mut out = global.out();
-        let mut rows = vec![heading(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"])];
+        let mut rows = Vec::new();
         let mut silent = Vec::new();
         let mut format = None;
         let mut quotas = Vec::new();
@@ -168,14 +167,12 @@ impl Status {
                 Err(error) => return Err(error.into()),
             }
         }
-        if rows.len() > 1 {
-            out.table(&rows)?;
+        if !rows.is_empty() {
+            out.table(&["NODE", "ROLE", "TERM", "COMMIT", "APPLIED", "REVISION", "LEADER", "READY"], rows)?;
         }
         out.finish()?;
         // Further details go to standard error, because scripts parse the table's columns.
-        if reports_formats {
-            version::by_program(&programs).iter().for_each(|program| note(&format!("version {program}")));
-        }
+        version::by_program(&programs).iter().for_each(|program| note(&format!("version {program}")));
         if let Some(format) = &format {
             note(&level::describe(format));
         }
@@ -195,7 +192,7 @@ impl Status {
     }
 }
 
-/// Ignores errors: the caller may lack the permission to list syncs, and older nodes have none.
+/// Ignores errors: the caller may lack the permission to list syncs.
 async fn note_witness_and_syncs(global: &Global, client: &Client) {
     let (overview, syncs) = futures::join!(client.cluster_overview(), sync::known_to_leader(global));
     overview.iter().filter_map(|overview| witness::describe(&overview.value)).for_each(|text| note(&text));

@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, Output, heading, known};
+use crate::cli::output::{Output, known};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::ago;
 use crate::cli::terminal;
@@ -61,12 +61,7 @@ impl Verify {
                 (follow(&client, started).await?, Some(before))
             }
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text => print(&mut out, &reply)?,
-        }
-        out.finish()?;
+        global.print_with(&reply, |out| print(out, &reply))?;
         conclude(&reply, before.as_ref())
     }
 }
@@ -148,8 +143,8 @@ fn row(member: &ReplicaInfo) -> Vec<String> {
 }
 
 fn print(out: &mut Output, reply: &VerifyReply) -> Result<(), Failure> {
-    let columns = heading(&["MEMBER", "REPLICA", "EQUAL AT INDEX", "LAST SCRUB", "RECORDS", "READ", "NOW"]);
-    out.table(&std::iter::once(columns).chain(reply.members.iter().map(row)).collect::<Vec<_>>())?;
+    let columns = ["MEMBER", "REPLICA", "EQUAL AT INDEX", "LAST SCRUB", "RECORDS", "READ", "NOW"];
+    out.table(&columns, reply.members.iter().map(row))?;
     for ReplicaInfo { name, last_scrub, report, .. } in &reply.members {
         let detail = last_scrub.as_ref().and_then(|scrub| scrub.detail.as_ref());
         if let Some(detail) = detail.filter(|detail| report.as_ref().is_none_or(|report| report.reason != **detail)) {
@@ -208,8 +203,7 @@ fn conclude(reply: &VerifyReply, before: Option<&VerifyReply>) -> Result<(), Fai
     }
     if !unchecked.is_empty() {
         return Err(Failure::unavailable(format!(
-            "no difference was found, but the verification of {} is not complete; check that all members run, in a \
-             version with verification",
+            "no difference was found, but the verification of {} is not complete; check that all members run",
             unchecked.join(", ")
         )));
     }

@@ -13,7 +13,6 @@ use self::file::{Context, Contexts};
 pub(super) use self::select::{Source, Sources, for_cluster, foreign_endpoint, resolve};
 use super::Failure;
 use super::failure::note;
-use super::output::{Format, heading};
 use super::support::connect::Global;
 use super::support::fields;
 use crate::config::{Span, secret_file};
@@ -124,7 +123,7 @@ impl ContextCommand {
             Self::Endpoints(Endpoints { name }) => {
                 let all = Contexts::read(path)?;
                 let endpoints = &all.get(name.as_str(), path)?.endpoints;
-                print(global, &json!({ "endpoints": endpoints }), &endpoints.join(","))
+                global.print(&json!({ "endpoints": endpoints }), &endpoints.join(","))
             }
             Self::Remove(remove) => remove.run(global, path),
         }
@@ -147,7 +146,7 @@ impl Set {
             Ok(is_new)
         })?;
         let text = format!("{} context {name}", if created { "created" } else { "changed" });
-        print(global, &json!({ "name": name, "created": created }), &text)
+        global.print(&json!({ "name": name, "created": created }), &text)
     }
 }
 
@@ -290,7 +289,7 @@ impl Use {
         })?;
         let text = name
             .map_or_else(|| "there is no current context".to_owned(), |name| format!("the current context is {name}"));
-        print(global, &json!({ "current": name }), &text)?;
+        global.print(&json!({ "current": name }), &text)?;
         warn_of_variables(global, name);
         Ok(())
     }
@@ -298,24 +297,19 @@ impl Use {
 
 fn list(global: &Global, path: &Path) -> Result<(), Failure> {
     let all = Contexts::read(path)?;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => {
-            let contexts: Vec<_> =
-                all.contexts.iter().map(|(name, context)| fields::object(described(&all, name, context))).collect();
-            out.json(&json!({ "current": all.current, "contexts": contexts }))?;
+    let contexts: Vec<_> =
+        all.contexts.iter().map(|(name, context)| fields::object(described(&all, name, context))).collect();
+    let rows = all.contexts.iter().map(|(name, context)| {
+        let mark = if all.current.as_ref() == Some(name) { "*" } else { "" };
+        vec![mark.to_owned(), name.clone(), context.endpoints.join(",")]
+    });
+    global.print_with(&json!({ "current": all.current, "contexts": contexts }), |out| {
+        if contexts.is_empty() {
+            note("there are no contexts; create one with 'quorate context set'");
+            return Ok(());
         }
-        Format::Text if all.contexts.is_empty() => note("there are no contexts; create one with 'quorate context set'"),
-        Format::Text => {
-            let mut rows = vec![heading(&["CURRENT", "NAME", "ENDPOINTS"])];
-            for (name, context) in &all.contexts {
-                let mark = if all.current.as_ref() == Some(name) { "*" } else { "" };
-                rows.push(vec![mark.to_owned(), name.clone(), context.endpoints.join(",")]);
-            }
-            out.table(&rows)?;
-        }
-    }
-    out.finish()?;
+        out.table(&["CURRENT", "NAME", "ENDPOINTS"], rows)
+    })?;
     if let Some(current) = all.current.as_ref().filter(|current| !all.contexts.contains_key(*current)) {
         note(&format!(
             "warning: the current context '{current}' does not exist; choose one with 'quorate context use'"
@@ -338,7 +332,7 @@ impl Show {
             Some(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
             None => value.to_string(),
         };
-        print(global, &Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
+        global.print(&Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
         warn_of_variables(global, named.is_none().then_some(name));
         Ok(())
     }
@@ -353,7 +347,7 @@ impl Remove {
             Ok(all.current.take_if(|current| current.as_str() == name).is_some())
         })?;
         let more = if was_current { "; there is no current context now" } else { "" };
-        print(global, &json!({ "name": name, "was_current": was_current }), &format!("removed context {name}{more}"))
+        global.print(&json!({ "name": name, "was_current": was_current }), &format!("removed context {name}{more}"))
     }
 }
 
@@ -370,15 +364,6 @@ fn warn_of_variables(global: &Global, current: Option<&str>) {
     } else if is_set("endpoint") {
         note("warning: QUORATE_ENDPOINT is set, and overrides the current context");
     }
-}
-
-fn print(global: &Global, json: &Value, text: &str) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(json)?,
-        Format::Text => out.line(text)?,
-    }
-    out.finish()
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 
 use clap_complete::Shell;
 
-use crate::cli::output::Format;
-use crate::cli::{Failure, Output};
+use crate::cli::Failure;
+use crate::cli::output::print_text;
 
 /// Print a shell completion script
 #[derive(Debug, clap::Args)]
@@ -18,8 +18,6 @@ impl Completions {
         // Generate into a buffer, because the generator panics on a closed pipe.
         let mut script = Vec::new();
         clap_complete::generate(self.shell, &mut command, "quorate", &mut script);
-        let mut out = Output::new(Format::Text);
-        out.text(&String::from_utf8_lossy(&script))?;
-        out.finish()
+        print_text(&String::from_utf8_lossy(&script))
     }
 }

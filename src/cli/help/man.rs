@@ -10,7 +10,6 @@ use clap::Command;
 use clap_mangen::roff::{Roff, bold, roman};
 
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 
 /// Write the manual pages of all commands to a directory
@@ -36,14 +35,10 @@ impl Man {
         for (name, page) in &pages {
             std::fs::write(self.dir.join(name), page).map_err(unwritable)?;
         }
-        let mut out = global.out();
-        match out.format {
-            Format::Json => {
-                out.json(&serde_json::json!({ "pages": Vec::from_iter(pages.iter().map(|page| &page.0)) }))?;
-            }
-            Format::Text => out.line(&format!("wrote {} manual pages to {dir}", pages.len()))?,
-        }
-        out.finish()
+        global.print(
+            &serde_json::json!({ "pages": Vec::from_iter(pages.iter().map(|page| &page.0)) }),
+            &format!("wrote {} manual pages to {dir}", pages.len()),
+        )
     }
 }
 

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::lease::seconds;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, Output, heading, json_text, known, readable};
+use crate::cli::output::{Format, Output, json_text, known, readable};
 use crate::cli::support::connect::{Global, ReadArgs, key};
 use crate::cli::support::fields::time;
 use crate::client::{ListOptions, ReadOptions};
@@ -222,13 +222,8 @@ impl Locks {
             let left = known(holder.remaining_seconds.map(seconds));
             vec![readable(name), holder.lease_string.clone(), token, left, waiter_count.to_string(), value]
         };
-        let head = heading(&["LOCK", "LEASE", "TOKEN", "LEFT", "WAITERS", "VALUE"]);
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&all)?,
-            Format::Text => out.table(&std::iter::once(head).chain(all.iter().map(row)).collect::<Vec<_>>())?,
-        }
-        out.finish()
+        let columns = ["LOCK", "LEASE", "TOKEN", "LEFT", "WAITERS", "VALUE"];
+        global.print_with(&all, |out| out.table(&columns, all.iter().map(row)))
     }
 }
 

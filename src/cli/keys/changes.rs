@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, Output, heading, json_text, known, readable};
+use crate::cli::output::{Format, Output, json_text, known, readable};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
 use crate::cli::support::repository::parse_time;
@@ -176,17 +176,15 @@ async fn print_summary(source: (&Client, &ChangesQuery), limit: u64, out: &mut O
     } else if periods.is_empty() {
         note("the history has no changes under this prefix in this span");
     } else {
-        let mut rows = vec![heading(&["PERIOD FROM", "PUTS", "DELETES"])];
-        rows.extend(periods.iter().map(|ChangePeriod { start_unix_ms, puts, deletes }| {
+        let rows = periods.iter().map(|ChangePeriod { start_unix_ms, puts, deletes }| {
             vec![known(start_unix_ms.map(WallTime::new).map(time)), puts.to_string(), deletes.to_string()]
-        }));
-        out.table(&rows)?;
+        });
+        out.table(&["PERIOD FROM", "PUTS", "DELETES"], rows)?;
         let lists = [("Newest revisions", newest), ("Mass deletes", mass_deletes)];
         for (title, events) in lists.iter().filter(|(_, events)| !events.is_empty()) {
             out.line(&format!("\n{title}:"))?;
-            let mut rows = vec![heading(&["REVISION", "TIME", "PUTS", "DELETES", "USER", "KEYS"])];
-            rows.extend(events.iter().map(|event| writers.row(event)));
-            out.table(&rows)?;
+            let rows = events.iter().map(|event| writers.row(event));
+            out.table(&["REVISION", "TIME", "PUTS", "DELETES", "USER", "KEYS"], rows)?;
         }
     }
     Ok(last)

@@ -73,15 +73,11 @@ impl Put {
             Some(expiry) => client.put_expiring(&key, value.into(), expiry, options).await?.value,
             None => client.put(&key, value.into(), options).await?.value,
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text if reply.version == 1 => out.line(&format!("created at revision {}", reply.mod_revision))?,
-            Format::Text => {
-                out.line(&format!("updated at revision {}, version {}", reply.mod_revision, reply.version))?;
-            }
-        }
-        out.finish()
+        let text = match reply.version {
+            1 => format!("created at revision {}", reply.mod_revision),
+            version => format!("updated at revision {}, version {version}", reply.mod_revision),
+        };
+        global.print(&reply, &text)
     }
 }
 
@@ -106,12 +102,7 @@ impl Get {
         let Some(record) = global.client()?.get(&key, options).await?.value else {
             return Err(Failure::refused(format!("there is no key '{}'", readable(key.as_bytes()))));
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&record)?,
-            Format::Text => out.raw(record.value.as_deref().unwrap_or_default())?,
-        }
-        out.finish()
+        global.print_with(&record, |out| out.raw(record.value.as_deref().unwrap_or_default()))
     }
 }
 
@@ -188,12 +179,7 @@ impl Del {
                 client.delete_range(&range, options).await?.value
             }
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text => out.line(&format!("deleted {} at revision {}", reply.deleted, reply.revision))?,
-        }
-        out.finish()
+        global.print(&reply, &format!("deleted {} at revision {}", reply.deleted, reply.revision))
     }
 }
 

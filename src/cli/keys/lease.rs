@@ -7,13 +7,13 @@ use std::time::Duration;
 use super::lock::EndJob;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, Output, heading, known, readable};
+use crate::cli::output::{known, readable};
 use crate::cli::support::connect::Global;
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::config::{Span, wait};
 use crate::types::LeaseId;
-use crate::wire::LeaseDetails;
+use crate::wire::{LeaseDetails, LeaseReply};
 
 /// Manage leases: keys that expire together unless they are kept alive
 #[derive(Debug, clap::Subcommand)]
@@ -127,7 +127,8 @@ async fn keep_alive(client: &Client, lease: LeaseId) -> Result<(), Failure> {
     }
 }
 
-async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> {
+async fn list_details(global: &Global) -> Result<(), Failure> {
+    let client = global.client()?;
     let mut all = Vec::<LeaseDetails>::new();
     let mut more = true;
     while more {
@@ -142,82 +143,50 @@ async fn list_details(client: &Client, out: &mut Output) -> Result<(), Failure> 
         let owner = owner.map(|owner| readable(owner.as_bytes()));
         vec![lease.id_string.clone(), seconds(lease.ttl_seconds), known(left), known(owner), keys]
     };
-    let head = heading(&["LEASE", "TTL", "LEFT", "OWNER", "KEYS"]);
-    match out.format {
-        Format::Json => out.json(&all),
-        Format::Text => out.table(&std::iter::once(head).chain(all.iter().map(row)).collect::<Vec<_>>()),
-    }
+    global.print_with(&all, |out| out.table(&["LEASE", "TTL", "LEFT", "OWNER", "KEYS"], all.iter().map(row)))
 }
 
 impl LeaseCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let client = || global.client();
-        let mut out = global.out();
         match self {
-            Self::EndJob(job) => job.run().await,
-            Self::Grant(Grant { ttl }) => {
-                let lease = client()?.grant_lease(whole_seconds(ttl)?).await?.value;
-                match out.format {
-                    Format::Json => out.json(&lease)?,
-                    Format::Text => out.line(&lease.id.to_string())?,
-                }
+            Self::EndJob(job) => {
+                job.run().await;
+                Ok(())
             }
-            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&client()?, id).await?,
+            Self::Grant(Grant { ttl }) => {
+                let lease = global.client()?.grant_lease(whole_seconds(ttl)?).await?.value;
+                global.print(&lease, &lease.id.to_string())
+            }
+            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&global.client()?, id).await,
             Self::Keepalive(Keepalive { id, once: true }) => {
-                let lease = client()?.keep_lease_alive(id, None).await?.value;
-                match out.format {
-                    Format::Json => out.json(&lease)?,
-                    Format::Text => {
-                        out.line(&format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))?;
-                    }
-                }
+                let lease = global.client()?.keep_lease_alive(id, None).await?.value;
+                global.print(&lease, &format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))
             }
             Self::Revoke(Revoke { id }) => {
-                let reply = client()?.revoke_lease(id).await?.value;
-                match out.format {
-                    Format::Json => out.json(&reply)?,
-                    Format::Text => {
-                        out.line(&format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))?;
-                    }
-                }
+                let reply = global.client()?.revoke_lease(id).await?.value;
+                global.print(&reply, &format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))
             }
-            Self::List(List { details: true }) => list_details(&client()?, &mut out).await?,
+            Self::List(List { details: true }) => list_details(global).await,
             Self::List(List { details: false }) => {
-                let client = client()?;
-                let mut all = Vec::new();
-                loop {
-                    let after = all.last().map_or(0, |lease: &crate::wire::LeaseReply| lease.id);
-                    let page = client.leases(LeaseId::new(after)).await?.value;
+                let client = global.client()?;
+                let mut all = Vec::<LeaseReply>::new();
+                let mut more = true;
+                while more {
+                    let page = client.leases(LeaseId::new(all.last().map_or(0, |lease| lease.id))).await?.value;
+                    more = page.more;
                     all.extend(page.leases);
-                    if !page.more {
-                        break;
-                    }
                 }
-                match out.format {
-                    Format::Json => out.json(&all)?,
-                    Format::Text => {
-                        let rows = all
-                            .iter()
-                            .map(|lease| vec![lease.id.cast_signed().to_string(), seconds(lease.ttl_seconds)]);
-                        out.table(&std::iter::once(heading(&["LEASE", "TTL"])).chain(rows).collect::<Vec<_>>())?;
-                    }
-                }
+                let rows = all.iter().map(|lease| vec![lease.id.cast_signed().to_string(), seconds(lease.ttl_seconds)]);
+                global.print_with(&all, |out| out.table(&["LEASE", "TTL"], rows))
             }
             Self::Show(Show { id }) => {
-                let lease = client()?.lease(id).await?.value;
-                match out.format {
-                    Format::Json => out.json(&lease)?,
-                    Format::Text => {
-                        let left = seconds(lease.remaining_seconds);
-                        let ttl = seconds(lease.ttl_seconds);
-                        out.line(&format!("lease {}: {left} of {ttl} left", id.signed()))?;
-                        for key in lease.keys.iter().chain(&lease.keys_base64) {
-                            out.line(&readable(key.as_bytes()))?;
-                        }
-                    }
-                }
+                let lease = global.client()?.lease(id).await?.value;
+                global.print_with(&lease, |out| {
+                    let left = seconds(lease.remaining_seconds);
+                    out.line(&format!("lease {}: {left} of {} left", id.signed(), seconds(lease.ttl_seconds)))?;
+                    lease.keys.iter().chain(&lease.keys_base64).try_for_each(|key| out.line(&readable(key.as_bytes())))
+                })
             }
         }
-        out.finish()
     }
 }

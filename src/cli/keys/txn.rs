@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use crate::cli::Failure;
-use crate::cli::output::{Format, Output, readable};
+use crate::cli::output::{Output, readable};
 use crate::cli::support::connect::{Global, file_or_standard_input};
 use crate::client::WriteOptions;
 use crate::wire::{GetReply, PutReply, QueryReply, Record, TxnOpReply, TxnRequest};
@@ -34,15 +34,11 @@ impl TxnFile {
             .map_err(|error| Failure::usage(format!("{} is not a valid transaction: {error}", name_of(&self.file))))?;
         let reply =
             client.txn(&request, WriteOptions { offsite: self.offsite, ..WriteOptions::default() }).await?.value;
-        let mut out = global.out();
-        if out.format == Format::Json {
-            out.json(&reply)?;
-            return out.finish();
-        }
         let branch = if reply.succeeded { "succeeded" } else { "failed" };
-        out.line(&format!("{branch} at revision {}", reply.revision))?;
-        show(&mut out, &reply.responses, "")?;
-        out.finish()
+        global.print_with(&reply, |out| {
+            out.line(&format!("{branch} at revision {}", reply.revision))?;
+            show(out, &reply.responses, "")
+        })
     }
 }
 

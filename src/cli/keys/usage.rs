@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, heading, readable};
+use crate::cli::output::{Format, Output, readable};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{size, time};
 use crate::client::UsageQuery;
@@ -48,14 +48,11 @@ impl Usage {
             page_rows: None,
         };
         let mut usage = global.client()?.usage(&query).await?;
-        let mut out = global.out();
         usage.groups.truncate(self.limit.into());
-        if out.format == Format::Json {
-            out.json(&usage)?;
-            return out.finish();
+        global.print_with(&usage, |out| table(out, &usage, self.writes))?;
+        if global.output == Format::Json {
+            return Ok(());
         }
-        out.table(&rows(&usage, self.writes))?;
-        out.finish()?;
         if usage.compacted {
             note("only the writes since the last compaction are counted");
         } else if let Some(since) = usage.since_unix_ms {
@@ -68,7 +65,7 @@ impl Usage {
     }
 }
 
-fn rows(usage: &UsagePage, counts_writes: bool) -> Vec<Vec<String>> {
+fn table(out: &mut Output, usage: &UsagePage, counts_writes: bool) -> Result<(), Failure> {
     let weight = |sum: UsageTotal| if counts_writes { sum.count } else { sum.bytes };
     let row = |name: String, sum: UsageTotal| {
         let share = format!("{:.1}%", 100.0 * weight(sum) as f64 / weight(usage.total).max(1) as f64);
@@ -77,11 +74,10 @@ fn rows(usage: &UsagePage, counts_writes: bool) -> Vec<Vec<String>> {
             false => vec![size(sum.bytes), share, sum.count.to_string(), name],
         }
     };
-    let mut rows = vec![match counts_writes {
-        true => heading(&["WRITES", "SHARE", "DELETES", "WRITTEN", "PREFIX OR KEY"]),
-        false => heading(&["SIZE", "SHARE", "KEYS", "PREFIX OR KEY"]),
-    }];
-    rows.extend(usage.groups.iter().map(|group| row(readable(&group.name), group.sum)));
-    rows.push(row("(total)".to_owned(), usage.total));
-    rows
+    let columns: &[&str] = match counts_writes {
+        true => &["WRITES", "SHARE", "DELETES", "WRITTEN", "PREFIX OR KEY"],
+        false => &["SIZE", "SHARE", "KEYS", "PREFIX OR KEY"],
+    };
+    let groups = usage.groups.iter().map(|group| row(readable(&group.name), group.sum));
+    out.table(columns, groups.chain([row("(total)".to_owned(), usage.total)]))
 }

@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use futures::StreamExt as _;
 
 use crate::cli::Failure;
+use crate::cli::output::print_text;
 use crate::cli::output::{Format, json_text, readable};
 use crate::cli::support::connect::{Global, key, range};
 use crate::client::WatchOptions;
@@ -74,9 +75,7 @@ impl Watch {
                 WatchMessage::Changes { events, .. } => events.iter().map(line).collect(),
                 WatchMessage::Progress { .. } | WatchMessage::Leader { .. } | WatchMessage::End { .. } => continue,
             };
-            let mut out = global.out();
-            out.text(&lines)?;
-            out.finish()?;
+            print_text(&lines)?;
         }
         Ok(())
     }

@@ -17,6 +17,7 @@ use super::next_steps;
 use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
 use crate::cli::Failure;
 use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
 use crate::cli::support::environment::{self, Variables};
@@ -175,9 +176,7 @@ impl Recover {
         if !self.yes {
             ask(inspection.survivor().survey().cluster, report)?;
         } else if matches!(global.output, Format::Text) {
-            let mut out = global.out();
-            out.text(report)?;
-            out.finish()?;
+            print_text(report)?;
         }
         Ok(())
     }
@@ -223,40 +222,26 @@ fn print(global: &Global, request: &Request, report: Vec<Field>, outcome: &Outco
     let Outcome { created, salvage, conclusion, removed } = outcome;
     let mut result = [result(created), salvage_fields(salvage.as_ref())].concat();
     result.extend(conclusion.iter().flat_map(conclusion_fields));
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&object(report.into_iter().chain(result)))?,
-        Format::Text => {
-            out.line("")?;
-            out.text(&text(&result))?;
-            out.text(&next_steps::describe(
-                created,
-                &request.data_dir,
-                removed,
-                request.key.config.as_deref(),
-                conclusion.iter().any(|conclusion| conclusion.is_copy),
-            ))?;
-        }
-    }
-    out.finish()
+    global.print_with(&object(report.into_iter().chain(result.clone())), |out| {
+        out.line("")?;
+        out.text(&text(&result))?;
+        let is_copy = conclusion.iter().any(|conclusion| conclusion.is_copy);
+        out.text(&next_steps::describe(created, &request.data_dir, removed, request.key.config.as_deref(), is_copy))
+    })
 }
 
 /// Reports the data that was found, without recovering it.
 fn report_only(global: &Global, inspection: &Inspection<'_>) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&object(json_fields(inspection)))?,
-        Format::Text => {
-            out.text(&describe(inspection))?;
-            if !inspection.needs_no_recovery() {
-                let accepting = inspection.survivor().survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
-                out.text(&format!(
-                    "\nNothing was recovered. With --as-new-cluster{accepting} this becomes a new cluster.\n"
-                ))?;
-            }
+    global.print_with(&object(json_fields(inspection)), |out| {
+        out.text(&describe(inspection))?;
+        if !inspection.needs_no_recovery() {
+            let accepting = inspection.survivor().survey().lost_end.as_ref().map_or("", |_| " --accept-lost-end");
+            out.text(&format!(
+                "\nNothing was recovered. With --as-new-cluster{accepting} this becomes a new cluster.\n"
+            ))?;
         }
-    }
-    out.finish()
+        Ok(())
+    })
 }
 
 /// Reports the data that was found, and asks for confirmation.

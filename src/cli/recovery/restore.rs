@@ -20,6 +20,7 @@ use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
 use crate::cli::Failure;
 use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
 use crate::cli::support::environment::{self, Variables};
@@ -299,15 +300,10 @@ impl Restore {
             true => AccessPlan::default(),
             false => Box::pin(restore::plan_access(source, plan, self.choices().rewinds_access, None)).await?,
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&fields::object([fields, access_fields(access)].concat()))?,
-            Format::Text => {
-                out.text(&text(&fields))?;
-                out.text(&(explanation(plan) + &access.describe()))?;
-            }
-        }
-        out.finish()
+        global.print_with(&fields::object([fields.clone(), access_fields(access)].concat()), |out| {
+            out.text(&text(&fields))?;
+            out.text(&(explanation(plan) + &access.describe()))
+        })
     }
 
     /// Prints the plan, and asks for confirmation if `asks` is set.
@@ -317,9 +313,7 @@ impl Restore {
             return ask(&text).await;
         }
         if matches!(global.output, Format::Text) {
-            let mut out = global.out();
-            out.text(&text)?;
-            out.finish()?;
+            print_text(&text)?;
         }
         Ok(())
     }
@@ -458,16 +452,11 @@ fn print(
     node: &NewNode,
     is_copy: bool,
 ) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&fields::object(fields.into_iter().chain(result)))?,
-        Format::Text => {
-            out.line("")?;
-            out.text(&text(&result))?;
-            out.text(&next_steps::describe(created, &node.data_dir, &[], node.key.config.as_deref(), is_copy))?;
-        }
-    }
-    out.finish()
+    global.print_with(&fields::object(fields.into_iter().chain(result.clone())), |out| {
+        out.line("")?;
+        out.text(&text(&result))?;
+        out.text(&next_steps::describe(created, &node.data_dir, &[], node.key.config.as_deref(), is_copy))
+    })
 }
 
 #[cfg(test)]

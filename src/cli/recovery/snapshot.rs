@@ -6,13 +6,13 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::snapshot_file::{DownloadArgs, failure};
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
+use crate::cli::support::fields::{self, Field};
 use crate::cli::support::interrupt::interruptible;
 use crate::cli::transfer::snapshot_to_etcd::ToEtcd;
 use crate::state::snapshot::{self, SnapshotMeta};
@@ -77,7 +77,7 @@ impl SnapshotCommand {
                     ("file", json!(file.display().to_string())),
                     ("revision", json!(saved.revision.get())),
                     ("file_bytes", json!(saved.bytes)),
-                    ("sha256", json!(hex(&saved.sha256))),
+                    ("sha256", json!(hex::encode(saved.sha256))),
                     ("may_be_stale", json!(may_be_stale)),
                 ]
             }
@@ -94,24 +94,12 @@ impl SnapshotCommand {
                     ("records", json!(summary.records)),
                     ("keys", json!(summary.keys)),
                     ("file_bytes", json!(summary.file_bytes)),
-                    ("sha256", json!(hex(&summary.sha256))),
+                    ("sha256", json!(hex::encode(summary.sha256))),
                 ]);
                 fields
             }
         };
-        let mut out = global.out();
-        match out.format {
-            Format::Json => {
-                let object: serde_json::Map<_, _> =
-                    fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
-                out.json(&object)?;
-            }
-            Format::Text => {
-                let rows: Vec<_> = fields.iter().map(|(name, value)| vec![format!("{name}:"), plain(value)]).collect();
-                out.table(&rows)?;
-            }
-        }
-        out.finish()
+        fields::print(global, fields)
     }
 }
 
@@ -140,7 +128,7 @@ fn source(file: &Path) -> Result<&Path, Failure> {
     }
 }
 
-fn meta_fields(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
+fn meta_fields(meta: &SnapshotMeta) -> Vec<Field> {
     let created = UNIX_EPOCH + Duration::from_millis(meta.created_at.get());
     vec![
         ("cluster_id", json!(meta.cluster_id.get())),
@@ -151,16 +139,4 @@ fn meta_fields(meta: &SnapshotMeta) -> Vec<(&'static str, Value)> {
         ("state_hash", json!(format!("{:032x}", meta.hash))),
         ("created_at", json!(humantime::format_rfc3339_seconds(created).to_string())),
     ]
-}
-
-fn plain(value: &Value) -> String {
-    match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

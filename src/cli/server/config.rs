@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::support::connect::Global;
-use crate::cli::{Failure, Output};
 use crate::config::{self, NodeSettings};
 use crate::process::{check, settings};
 
@@ -53,11 +53,7 @@ impl ConfigCommand {
     pub(in crate::cli) fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
         match self {
             Self::Check(check) => check.run(global, unknown),
-            Self::Example(Example {}) => {
-                let mut out = Output::new(Format::Text);
-                out.text(&config::example())?;
-                out.finish()
-            }
+            Self::Example(Example {}) => print_text(&config::example()),
         }
     }
 }
@@ -81,11 +77,9 @@ impl Check {
                 return Err(Failure::usage(format!("{file} has {} problems", several.len())));
             }
         }
-        let mut out = Output::new(global.output);
-        match out.format {
-            Format::Json => out.json(&serde_json::json!({"file": file, "name": name, "warnings": warnings}))?,
-            Format::Text => out.line(&format!("{file} is valid for node {name}"))?,
-        }
-        out.finish()
+        global.print(
+            &serde_json::json!({"file": file, "name": name, "warnings": warnings}),
+            &format!("{file} is valid for node {name}"),
+        )
     }
 }

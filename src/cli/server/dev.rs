@@ -4,11 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::help::version;
-use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::support::connect::Global;
-use crate::cli::{Failure, Output};
 use crate::config::{CLIENT_PORT_DEFAULT, ResolvedConfig, Size};
 use crate::process;
 
@@ -44,11 +44,7 @@ impl Dev {
         let nodes = ResolvedConfig::dev(self.nodes, &self.data_dir, self.port, self.memory)?;
         let banner = banner(&nodes, &self.data_dir);
         version::warn_if_unoptimized();
-        process::dev::run(nodes, move || {
-            let mut out = Output::new(Format::Text);
-            out.text(&banner)?;
-            out.finish()
-        })
+        process::dev::run(nodes, move || print_text(&banner))
     }
 }
 

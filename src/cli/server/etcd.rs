@@ -5,12 +5,12 @@ use std::path::Path;
 
 use clap::Args as _;
 
+use crate::cli::Failure;
 use crate::cli::help::version;
-use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::recovery::recover::RecoverFrontend;
 use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::progress::Console;
-use crate::cli::{Failure, Output};
 use crate::config::NodeSettings;
 use crate::config::etcd::{Arguments, Translation};
 use crate::process::etcd::launch::Launch;
@@ -58,7 +58,7 @@ impl Etcd {
         let arguments = Arguments::parse(&self.flags)?;
         if arguments.prints_version {
             // Installers read the first line.
-            return print(&format!(
+            return print_text(&format!(
                 "etcd Version: {}\nQuorate Version: {}\n",
                 crate::etcd::VERSION,
                 version::of_this_program()
@@ -68,7 +68,7 @@ impl Etcd {
         let translation = Translation::new(arguments, variables)?;
         let launch = Launch::new(translation, environment::node_settings(variables)?)?;
         if prints_config {
-            return print(&(variable_comments(variables) + &launch.equivalent_config(&Console)?));
+            return print_text(&(variable_comments(variables) + &launch.equivalent_config(&Console)?));
         }
         Ok(launch.run(variables, unknown, &RecoverFrontend)?)
     }
@@ -80,10 +80,4 @@ fn variable_comments(variables: &Variables) -> String {
     let names = definition.get_arguments().filter_map(clap::Arg::get_env);
     let given = names.filter(|name| variables.get(*name).is_some_and(|value| !value.is_empty()));
     given.map(|name| format!("# Keep this variable, which overrides the file: {}\n", name.display())).collect()
-}
-
-fn print(text: &str) -> Result<(), Failure> {
-    let mut out = Output::new(Format::Text);
-    out.text(text)?;
-    out.finish()
 }

@@ -7,6 +7,8 @@ use std::io::{IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use serde::Serialize;
+
 use super::connection::{Connection, Secret};
 use crate::cli::context::{self, Source, Sources};
 use crate::cli::output::Format;
@@ -160,6 +162,22 @@ impl Global {
 
     pub(in crate::cli) fn out(&self) -> Output {
         Output::new(self.output)
+    }
+
+    /// Prints a command's result: `value` as JSON, or `line` as text.
+    pub(in crate::cli) fn print(&self, value: &impl Serialize, line: &str) -> Result<(), Failure> {
+        self.print_with(value, |out| out.line(line))
+    }
+
+    /// Like [`Self::print`], with a function that writes the text.
+    pub(in crate::cli) fn print_with(
+        &self,
+        value: &impl Serialize,
+        text: impl FnOnce(&mut Output) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut out = self.out();
+        if self.output == Format::Json { out.json(value) } else { text(&mut out) }?;
+        out.finish()
     }
 }
 

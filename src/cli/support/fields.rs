@@ -7,10 +7,9 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::connect::Global;
-use crate::backup::plan::rfc3339;
+pub(in crate::cli) use crate::backup::plan::rfc3339 as time;
 use crate::cli::Failure;
 pub(in crate::cli) use crate::cli::output::Field;
-use crate::cli::output::Format;
 use crate::clock;
 pub(in crate::cli) use crate::types::units::format_size as size;
 use crate::types::{WallTime, escape};
@@ -36,12 +35,8 @@ pub(in crate::cli) fn lines(fields: &[Field], plain: impl Fn(&Value) -> String) 
 
 /// Prints the fields as a command's whole output.
 pub(in crate::cli) fn print(global: &Global, fields: Vec<Field>) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&object(fields))?,
-        Format::Text => out.text(&lines(&fields, Value::to_string))?,
-    }
-    out.finish()
+    let text = lines(&fields, Value::to_string);
+    global.print_with(&object(fields), |out| out.text(&text))
 }
 
 /// Formats the age of a time. A time in the future has none.
@@ -51,9 +46,4 @@ pub(in crate::cli) fn ago(unix_ms: u64) -> String {
     }
     let seconds = clock::wall().get().saturating_sub(unix_ms) / 1_000;
     format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
-}
-
-/// Formats a time as RFC 3339 in UTC.
-pub(in crate::cli) fn time(at: WallTime) -> String {
-    rfc3339(at)
 }

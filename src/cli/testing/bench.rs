@@ -155,16 +155,11 @@ impl Load {
             workload::Error::Usage(message) => Failure::usage(message),
             other => Failure::unavailable(other.to_string()),
         })?;
-        let mut out = global.out();
         // A script may parse both streams as the JSON report.
-        if report.operations > 0 && (matches!(out.format, Format::Text) || std::io::stderr().is_terminal()) {
+        if report.operations > 0 && (global.output == Format::Text || std::io::stderr().is_terminal()) {
             version::warn_if_unoptimized();
         }
-        match out.format {
-            Format::Json => out.json(&report)?,
-            Format::Text => out.text(&text_of(&report))?,
-        }
-        out.finish()?;
+        global.print_with(&report, |out| out.text(&text_of(&report)))?;
         if report.operations == 0 {
             return Err(Failure::unavailable("no request succeeded"));
         }

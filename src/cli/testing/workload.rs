@@ -14,7 +14,6 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{interval, sleep};
 
-use crate::cli::output::Format;
 use crate::cli::support::connect::{Global, ensure_file_limit};
 use crate::cli::{Failure, terminal};
 use crate::config::{Size, Span, wait};
@@ -152,19 +151,12 @@ impl WorkloadCommand {
         let name = self.history.display().to_string();
         // Print no summary if standard output carries the history.
         if !is_standard_output(&self.history) {
-            let mut out = global.out();
-            match out.format {
-                Format::Json => {
-                    let mut report = json!(summary);
-                    report["history"] = json!(name);
-                    if watches.watchers > 0 {
-                        report["watches"] = json!(watches);
-                    }
-                    out.json(&report)?;
-                }
-                Format::Text => out.text(&text_of(&name, summary, watches))?,
+            let mut report = json!(summary);
+            report["history"] = json!(name);
+            if watches.watchers > 0 {
+                report["watches"] = json!(watches);
             }
-            out.finish()?;
+            global.print_with(&report, |out| out.text(&text_of(&name, summary, watches)))?;
         }
         if summary.malformed > 0 {
             return Err(Failure::integrity(format!(

@@ -10,6 +10,7 @@ use serde_json::json;
 use super::import::{SourceArgs, is_url};
 use crate::cli::failure::note;
 use crate::cli::output::Format;
+use crate::cli::output::print_text;
 use crate::cli::recovery::recover;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
@@ -317,9 +318,7 @@ impl Migrate {
         }
         fields::print(global, result)?;
         if matches!(global.output, Format::Text) {
-            let mut out = global.out();
-            out.text(&format!("\n{next_steps}\n"))?;
-            out.finish()?;
+            print_text(&format!("\n{next_steps}\n"))?;
         }
         Ok(())
     }
@@ -335,16 +334,10 @@ fn how_to_start(dir: &Path, migrated: &Migrated) -> String {
 }
 
 fn print_check(global: &Global, Migrated { warnings, blockers, .. }: &Migrated) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&json!({ "blockers": blockers, "differences": warnings }))?,
-        Format::Text => {
-            for (label, lines) in [("blocker", blockers), ("difference", warnings)] {
-                lines.iter().try_for_each(|line| out.text(&format!("{label}: {line}\n")))?;
-            }
-        }
-    }
-    out.finish()?;
+    global.print_with(&json!({ "blockers": blockers, "differences": warnings }), |out| {
+        blockers.iter().try_for_each(|line| out.line(&format!("blocker: {line}")))?;
+        warnings.iter().try_for_each(|line| out.line(&format!("difference: {line}")))
+    })?;
     if !blockers.is_empty() {
         return Err(Failure::refused(format!("the migration would fail; fix the blockers ({})", blockers.len())));
     }

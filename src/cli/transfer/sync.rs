@@ -14,7 +14,7 @@ use self::switch::Switch;
 use super::export::Export;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, heading};
+use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{size, time};
 use crate::client::{Client, SyncAction};
@@ -233,7 +233,7 @@ impl SyncCommand {
             Self::Rejoin(rejoin) => return rejoin.run(global).await,
             Self::Remove(Remove { name }) => {
                 let sync = global.client()?.remove_sync(&name).await?.value;
-                return print(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
+                return global.print(&sync, &format!("{name} has ended at revision {}", sync.revision));
             }
             Self::Pause(Pause { name }) => (name, SyncAction::Pause, "is paused"),
             Self::Resume(Resume { name }) => (name, SyncAction::Resume, "is resumed"),
@@ -245,7 +245,7 @@ impl SyncCommand {
             Self::Promote(Promote { name }) => return promote(global, &name).await,
         };
         let sync = global.client()?.control_sync(&name, action).await?.value;
-        print(global, &sync, &format!("{name} {done}"))
+        global.print(&sync, &format!("{name} {done}"))
     }
 }
 
@@ -262,7 +262,7 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
         sync = SyncInfo { revision: sync.revision.max(known.revision), ..known };
     }
     if sync.sink.is_some() {
-        return print(global, &sync, &format!("{name} has ended at revision {}", sync.revision));
+        return global.print(&sync, &format!("{name} has ended at revision {}", sync.revision));
     }
     let here = match sync.state {
         _ if sync.compared.is_none() => "its first copy was not finished, so any key may be missing".to_owned(),
@@ -278,8 +278,7 @@ async fn promote(global: &Global, name: &Name) -> Result<(), Failure> {
                 .to_owned()
         }
     };
-    switch::warn_of_low_level(global).await;
-    print(global, &sync, &format!("{name} has ended, and clients can write here; {here}; {lost}"))
+    global.print(&sync, &format!("{name} has ended, and clients can write here; {here}; {lost}"))
 }
 
 fn file(path: Option<PathBuf>) -> Option<String> {
@@ -331,7 +330,7 @@ impl Add {
             whole_store::check_overwrite(&client, &declaration).await?;
         }
         let sync = client.declare_sync(&self.name, &declaration, self.overwrite, false, self.copy_users).await?.value;
-        print(global, &sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
+        global.print(&sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
     }
 }
 
@@ -363,14 +362,9 @@ impl Rejoin {
         note("comparing with the other cluster; after Ctrl-C the file keeps all keys, and the sync continues");
         let sync = wait_until_following(global, &self.name).await.map_err(with_hint)?;
         let kept = keep_differing(&client, &self.save).await.map_err(|error| with_hint(error.into()))?;
-        print(
-            global,
-            &sync,
-            &format!(
-                "{} is following; the keys that differed ({kept}) are saved in {saved}, with their previous local values",
-                self.name
-            ),
-        )
+        let name = &self.name;
+        let kept = format!("the keys that differed ({kept}) are saved in {saved}, with their previous local values");
+        global.print(&sync, &format!("{name} is following; {kept}"))
     }
 }
 
@@ -391,34 +385,19 @@ async fn wait_until_following(global: &Global, name: &Name) -> Result<SyncInfo, 
     }
 }
 
-fn print(global: &Global, sync: &SyncInfo, text: &str) -> Result<(), Failure> {
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(sync)?,
-        Format::Text => out.line(text)?,
-    }
-    out.finish()
-}
-
 async fn list(global: &Global) -> Result<(), Failure> {
     let reply = known_to_leader(global).await?;
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&reply)?,
-        Format::Text if reply.syncs.is_empty() => out.line("no syncs")?,
-        Format::Text => {
-            let head = heading(&["NAME", "STATE", "KEYS", "FROM OR TO", "REVISION", "BEHIND", "VERIFIED"]);
-            out.table(&std::iter::once(head).chain(reply.syncs.iter().map(row)).collect::<Vec<_>>())?;
-            for sync in &reply.syncs {
-                if let Some(trouble) = trouble(sync) {
-                    out.line(&format!("{}: {trouble}", sync.name))?;
-                }
-            }
+    global.print_with(&reply, |out| {
+        if reply.syncs.is_empty() {
+            return out.line("no syncs");
         }
-    }
-    let is_text = out.format == Format::Text;
-    out.finish()?;
-    for SyncInfo { name, .. } in reply.syncs.iter().filter(|sync| is_text && is_unreported(sync)) {
+        let columns = ["NAME", "STATE", "KEYS", "FROM OR TO", "REVISION", "BEHIND", "VERIFIED"];
+        out.table(&columns, reply.syncs.iter().map(row))?;
+        let mut troubles = reply.syncs.iter().filter_map(|sync| Some(format!("{}: {}", sync.name, trouble(sync)?)));
+        troubles.try_for_each(|line| out.line(&line))
+    })?;
+    for SyncInfo { name, .. } in reply.syncs.iter().filter(|sync| global.output == Format::Text && is_unreported(sync))
+    {
         note(&format!("the lag and errors of {name} are unknown: no leader has reported on it"));
     }
     Ok(())

@@ -36,7 +36,7 @@ pub(super) fn detect_format(name: &str, text: &str, options: TableOptions) -> Re
     if options != TableOptions::default() && !is_table {
         return Ok(Format::Csv);
     }
-    // Earlier versions exported JSON lines under any name.
+    // Exports of earlier releases have JSON lines under any name.
     if json::begins_with_document(text) {
         return Ok(named.filter(|named| *named == Format::Jsonl).unwrap_or(Format::Json));
     }

@@ -9,10 +9,10 @@ use std::time::UNIX_EPOCH;
 use serde::Serialize;
 
 use self::source::{Line, SourceArgs};
-use crate::audit::{ChainError, ChainVerifier, Record};
+use crate::audit::{ChainVerifier, Record};
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Format, heading, json_text, readable};
+use crate::cli::output::{Format, json_text, known, readable};
 use crate::cli::support::connect::Global;
 use crate::clock;
 use crate::config::Span;
@@ -134,8 +134,7 @@ impl Search {
             Format::Json => found.iter().try_for_each(|(_, text)| out.raw(format!("{text}\n").as_bytes()))?,
             Format::Text => {
                 let rows = found.iter().map(|(record, _)| row(record));
-                let head = heading(&["TIME", "NODE", "USER", "CLIENT", "STATUS", "REQUEST"]);
-                out.table(&std::iter::once(head).chain(rows).collect::<Vec<_>>())?;
+                out.table(&["TIME", "NODE", "USER", "CLIENT", "STATUS", "REQUEST"], rows)?;
             }
         }
         out.finish()?;
@@ -147,7 +146,6 @@ impl Search {
 }
 
 fn row(record: &Record) -> Vec<String> {
-    let dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
     let answer = record.status.map(|status| match &record.code {
         Some(code) => format!("{status} {code}"),
         None => status.to_string(),
@@ -162,8 +160,14 @@ fn row(record: &Record) -> Vec<String> {
     if record.left_out > 0 {
         what = format!("{what} ({} earlier events were not recorded)", record.left_out);
     }
-    let client = record.client.map(|client| client.to_string());
-    vec![record.time.clone(), record.node.clone(), dash(record.user.clone()), dash(client), dash(answer), what]
+    vec![
+        record.time.clone(),
+        record.node.clone(),
+        known(record.user.as_ref()),
+        known(record.client),
+        known(answer),
+        what,
+    ]
 }
 
 impl Verify {
@@ -182,7 +186,7 @@ impl Verify {
                     found.first.get_or_insert_with(|| record.time.clone());
                     found.last = Some(record.time);
                 }
-                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(describe(&location, &fault)),
+                Err(fault) if found.faults.len() < FAULTS_MAX => found.faults.push(format!("{location}: {fault}")),
                 Err(_) => {}
             }
             found.records = chain.records;
@@ -196,13 +200,16 @@ impl Verify {
         match out.format {
             Format::Json => logs.iter().try_for_each(|found| out.json(found))?,
             Format::Text => {
-                let dash = |value: &Option<String>| value.clone().unwrap_or_else(|| "-".to_owned());
-                let row = |found: &LogSummary| {
-                    let records = found.records.to_string();
-                    vec![found.log.clone(), records, dash(&found.first), dash(&found.last), dash(&found.hash)]
+                let row = |LogSummary { log, records, first, last, hash, .. }: &LogSummary| {
+                    vec![
+                        log.clone(),
+                        records.to_string(),
+                        known(first.as_ref()),
+                        known(last.as_ref()),
+                        known(hash.as_ref()),
+                    ]
                 };
-                let head = heading(&["LOG", "RECORDS", "FIRST", "LAST", "LAST HASH"]);
-                out.table(&std::iter::once(head).chain(logs.iter().map(row)).collect::<Vec<_>>())?;
+                out.table(&["LOG", "RECORDS", "FIRST", "LAST", "LAST HASH"], logs.iter().map(row))?;
                 logs.iter().flat_map(|found| &found.faults).try_for_each(|fault| out.line(fault))?;
             }
         }
@@ -219,8 +226,4 @@ impl Verify {
             (None, None) => Ok(()),
         }
     }
-}
-
-fn describe(location: &str, fault: &ChainError) -> String {
-    format!("{location}: {fault}")
 }

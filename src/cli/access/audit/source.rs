@@ -18,7 +18,6 @@ use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::client::{self, Client};
 use crate::codec::text;
 use crate::recovery::{catalogues, store_failure};
-use crate::wire::Code;
 
 /// The largest object of a repository that is read, in bytes.
 const OBJECT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -193,10 +192,6 @@ async fn members(global: &Global, each: LineCallback<'_>) -> Result<Option<Strin
             None => global.client_once(&member.client_url)?,
         };
         if let Err(error) = member_log(&client, &member.name, each).await {
-            if error.code() == Some(Code::NotFound) {
-                silent.push(format!("{} runs a version without an audit log", member.name));
-                continue;
-            }
             if matches!(&error, client::Error::Refused(problem) if problem.is_certificate_rejection()) {
                 silent.push(format!("{}: {error}", member.name));
                 continue;

@@ -50,7 +50,7 @@ impl Endpoint {
         match self.status.bootstrap_status().await {
             Ok(reply) if reply.value.waiting => Ok(Ok(reply.value)),
             Err(Error::Unavailable { last, problem: None, .. }) => Ok(Err(last)),
-            // An earlier release does not know the request. The command's next request reports any other error.
+            // The command's next request reports any other error.
             Ok(_) | Err(_) => Err(NotWaiting),
         }
     }

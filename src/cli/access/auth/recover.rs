@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use serde_json::json;
+
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::config::{Span, wait};
@@ -37,16 +38,9 @@ impl RecoverAdmin {
         let member = RunningMember::open(node_directory(&self.data_dir), &self.encryption.options())?;
         let ttl = self.ttl.map(|ttl| ttl.0);
         let AdminToken { request, secret } = member.create_token(&self.user, ttl, global.timeout.0, signal()?).await?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&serde_json::json!({
-                "id": request.id,
-                "user": request.token.user,
-                "token": secret,
-                "expires_unix_ms": request.token.expires.map(WallTime::get),
-            }))?,
-            Format::Text => out.line(&secret)?,
-        }
-        out.finish()
+        let expires = request.token.expires.map(WallTime::get);
+        let token =
+            json!({ "id": request.id, "user": request.token.user, "token": secret, "expires_unix_ms": expires });
+        global.print(&token, &secret)
     }
 }

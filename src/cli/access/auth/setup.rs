@@ -10,7 +10,6 @@ use serde_json::json;
 use super::bootstrap;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::connection::Connection;
 use crate::config::secret_file;
@@ -43,12 +42,7 @@ pub(super) async fn enable(
         warn(global, &reply.other_administrators)?;
         user.to_string()
     };
-    let mut out = global.out();
-    match out.format {
-        Format::Json => out.json(&json!({ "enabled": true, "user": user }))?,
-        Format::Text => out.line(&format!("authentication is enabled; you are {user}"))?,
-    }
-    out.finish()
+    global.print(&json!({ "enabled": true, "user": user }), &format!("authentication is enabled; you are {user}"))
 }
 
 /// Warns of the risks that remain after authentication has been enabled.

@@ -33,7 +33,6 @@ use self::state::KeyKind;
 use self::steps::Steps;
 use self::stores::Witness;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::{Failure, client_command, context};
 use crate::config::{Name, Span};
@@ -164,28 +163,25 @@ impl Init {
         warnings.iter().for_each(|warning| note(&format!("warning: {warning}")));
         let folders: Vec<String> = changes.folders.iter().map(|path| path.display().to_string()).collect();
         let own = clusters.iter().find(|cluster| cluster.name == self.cluster);
-        let mut out = global.out();
-        if out.format == Format::Json {
-            let rotation = own.and_then(|cluster| cluster.state.rotation.as_ref());
-            out.json(&json!({
-                "cluster": self.cluster.as_str(),
-                "folders": folders,
-                "endpoints": own.map(Cluster::endpoints),
-                "changed_settings": changes.settings,
-                "rotation": rotation.map(|rotation| json!({ "key": rotation.kind, "round": rotation.round })),
-            }))?;
-            return out.finish();
-        }
-        if !changes.settings.is_empty() {
-            out.line(&format!("Changed settings: {}.", Vec::from_iter(changes.settings).join(", ")))?;
-        }
-        if folders.is_empty() {
-            out.line("The folders are up to date.\n")?;
-        } else {
-            out.line(&format!("Wrote {}. Keep a copy in a safe place, off the nodes.\n", folders.join(", ")))?;
-        }
-        steps.lines.iter().try_for_each(|line| out.line(line))?;
-        out.finish()
+        let rotation = own.and_then(|cluster| cluster.state.rotation.as_ref());
+        let result = json!({
+            "cluster": self.cluster.as_str(),
+            "folders": folders,
+            "endpoints": own.map(Cluster::endpoints),
+            "changed_settings": changes.settings,
+            "rotation": rotation.map(|rotation| json!({ "key": rotation.kind, "round": rotation.round })),
+        });
+        global.print_with(&result, |out| {
+            if !changes.settings.is_empty() {
+                out.line(&format!("Changed settings: {}.", Vec::from_iter(changes.settings).join(", ")))?;
+            }
+            if folders.is_empty() {
+                out.line("The folders are up to date.\n")?;
+            } else {
+                out.line(&format!("Wrote {}. Keep a copy in a safe place, off the nodes.\n", folders.join(", ")))?;
+            }
+            steps.lines.iter().try_for_each(|line| out.line(line))
+        })
     }
 
     fn execute(&self, global: &Global) -> Result<Outcome, Failure> {

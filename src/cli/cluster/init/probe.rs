@@ -17,7 +17,6 @@ use crate::cli::support::connection::Connection;
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::config::{CLIENT_PORT_DEFAULT, NodeSettings};
-use crate::wire::Code;
 
 const TURN_MS: u64 = 4_000;
 const POLL: Duration = Duration::from_millis(200);
@@ -114,9 +113,6 @@ pub(super) async fn wait(global: &Global, config: &Path, turn: Option<Turn>) -> 
             Err(Error::Unavailable { .. }) => tokio::time::sleep(POLL).await,
             Err(Error::Refused(problem)) if problem.is_certificate_rejection() => {
                 return Err(Failure::refused(format!("{}; set QUORATE_CERT and QUORATE_CERT_KEY", problem.detail)));
-            }
-            Err(error) if error.code() == Some(Code::BadRequest) => {
-                return Err(Failure::refused("the node runs an older release; finish the upgrade first"));
             }
             Err(error) => return Err(error.into()),
         }

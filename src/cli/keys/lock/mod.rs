@@ -20,7 +20,6 @@ pub(super) use self::watchdog::EndJob;
 use super::lease::whole_seconds;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
 use crate::cli::support::connect::{Global, key};
 use crate::client::{Client, Error};
 use crate::clock::{self, Instant};
@@ -117,7 +116,11 @@ async fn hold(
             lock = acquire(&client, name, value, lease.id, deadline) => lock?,
         };
         lease.monitor(name, lock.fencing_token);
-        print(global, &lock)?;
+        // Standard output belongs to the command.
+        global.print_with(&lock, |_| {
+            note(&format!("the lock is held, with fencing token {}", lock.fencing_token));
+            Ok(())
+        })?;
         let Some((program, arguments)) = command.split_first() else {
             return tokio::select! {
                 lost = keep_alive => Err(lost),
@@ -165,21 +168,6 @@ async fn acquire(
             Ok(lock) => return Ok(lock.value),
             Err(Error::Refused(problem)) if problem.code == Code::LockHeld && left > wait => {}
             Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-fn print(global: &Global, held: &LockReply) -> Result<(), Failure> {
-    match global.output {
-        Format::Json => {
-            let mut out = global.out();
-            out.json(held)?;
-            out.finish()
-        }
-        // Standard output belongs to the command.
-        Format::Text => {
-            note(&format!("the lock is held, with fencing token {}", held.fencing_token));
-            Ok(())
         }
     }
 }

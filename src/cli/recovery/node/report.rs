@@ -9,7 +9,6 @@ use serde_json::json;
 use crate::backup::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::Exit;
-use crate::cli::output::Format;
 use crate::cli::recovery::restore;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size, time};
@@ -140,12 +139,7 @@ impl Report {
 
     /// No error message follows the text, so that the next command stays last.
     pub(super) fn print(self, global: &Global) -> Result<ExitCode, Failure> {
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&fields::object(self.fields))?,
-            Format::Text => self.lines.iter().try_for_each(|line| out.line(line))?,
-        }
-        out.finish()?;
+        global.print_with(&fields::object(self.fields), |out| self.lines.iter().try_for_each(|line| out.line(line)))?;
         Ok(if self.old_cluster_serves { ExitCode::from(Exit::Refused as u8) } else { ExitCode::SUCCESS })
     }
 }

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use serde_json::json;
 
 use crate::cli::Failure;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::host::data_files::IDENTITY;
 use crate::node::Successor;
@@ -33,18 +32,14 @@ impl Resume {
             return Err(Failure::usage(format!("{} is not the directory of a member; check the path", dir.display())));
         }
         let ignored = Successor::ignore(&dir).map_err(recovery::Error::from)?;
-        let mut out = global.out();
-        match (out.format, ignored) {
-            (Format::Json, ignored) => {
-                let cluster = ignored.map(|successor| successor.cluster.get());
-                out.json(&json!({ "changed": cluster.is_some(), "ignored_cluster_id": cluster }))?;
-            }
-            (Format::Text, Some(Successor { cluster, address, .. })) => out.line(&format!(
+        let cluster = ignored.as_ref().map(|successor| successor.cluster.get());
+        let text = match ignored {
+            Some(Successor { cluster, address, .. }) => format!(
                 "this member and the others of its cluster serve again; stop cluster {cluster} at {address}, if it runs"
-            ))?,
-            (Format::Text, None) => out.line("no other cluster has replaced this member's, so nothing was changed")?,
-        }
-        out.finish()?;
+            ),
+            None => "no other cluster has replaced this member's, so nothing was changed".to_owned(),
+        };
+        global.print(&json!({ "changed": cluster.is_some(), "ignored_cluster_id": cluster }), &text)?;
         Ok(ExitCode::SUCCESS)
     }
 }

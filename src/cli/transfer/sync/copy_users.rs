@@ -1,9 +1,7 @@
 //! `sync copy-users`: makes a mirror copy the users of its source, and reports the result.
 
-use super::print;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::client::{Client, Error};
 use crate::clock;
@@ -33,20 +31,13 @@ impl CopyUsers {
         let name = &self.name;
         let sync = client.set_copying_users(name, !self.stop).await?.value;
         if self.stop {
-            return print(global, &sync, &format!("{name} does not copy users; the copies are kept"));
+            return global.print(&sync, &format!("{name} does not copy users; the copies are kept"));
         }
         let reply = await_copies(global, &client, name).await?;
-        let mut out = global.out();
-        match out.format {
-            Format::Json => out.json(&reply)?,
-            Format::Text => {
-                out.line(&reply.describe(name.as_str()))?;
-                for warning in &reply.warnings {
-                    out.line(&format!("warning: {}", warning.text))?;
-                }
-            }
-        }
-        out.finish()
+        global.print_with(&reply, |out| {
+            out.line(&reply.describe(name.as_str()))?;
+            reply.warnings.iter().try_for_each(|warning| out.line(&format!("warning: {}", warning.text)))
+        })
     }
 }
 
@@ -72,7 +63,7 @@ async fn await_copies(global: &Global, client: &Client, name: &Name) -> Result<S
 pub(super) async fn warn_of_lockout(client: &Client, name: &Name) {
     match client.standby(name.as_str()).await {
         Ok(reply) => reply.warnings.iter().for_each(|warning| note(&format!("warning: {}", warning.text))),
-        // A member of an earlier release has no such check. The switchover itself reports any other rejection.
+        // The switchover itself reports a rejection.
         Err(Error::Refused(_)) => {}
         Err(error) => note(&format!("warning: whether applications could use this cluster is unknown: {error}")),
     }

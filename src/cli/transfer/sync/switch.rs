@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use super::copy_users::warn_of_lockout;
-use super::{POLL_INTERVAL, known_to_leader, print};
+use super::{POLL_INTERVAL, known_to_leader};
 use crate::cli::Failure;
-use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::client::{self, Client, SyncAction};
 use crate::clock;
 use crate::config::Name;
-use crate::state::Level;
 use crate::wire::{SyncInfo, SyncState};
 
 /// How long the command waits, apart from the comparison of all keys. The switchover continues without it.
@@ -48,7 +46,7 @@ impl Switch {
             match current(&client, name).await {
                 Ok(None) => {
                     let done = format!("{name} is switched: this cluster accepts writes, and the other one mirrors it");
-                    return print(global, &last, &done);
+                    return global.print(&last, &done);
                 }
                 Ok(Some(sync)) if sync.state == SyncState::Switching => {
                     let is_comparing = began.elapsed() > WAIT_MAX / 2 && sync.compared == compared;
@@ -93,17 +91,4 @@ async fn trouble(global: &Global, name: &Name) -> Option<String> {
         Err(_) => known_to_leader(global).await.ok()?,
     };
     reply.syncs.into_iter().find(|sync| sync.name == name.as_str())?.trouble
-}
-
-/// Warns after a promotion that could not keep leases and fencing tokens.
-pub(super) async fn warn_of_low_level(global: &Global) {
-    let Ok(client) = global.client() else { return };
-    if let Ok(status) = client.status().await
-        && status.value.format.is_some_and(|format| format.level < Level::CHECKED_APPLY.get())
-    {
-        note(
-            "this cluster is below format level 9: keys that had a lease at the source do not expire here, and fencing tokens may \
-             be lower than the source's",
-        );
-    }
 }

@@ -14,7 +14,7 @@ use crate::config::secret_file::MissingSecretFile;
 use crate::config::{ConfigError, etcd};
 use crate::node::RecoverError;
 use crate::types::{Sink, one_line, without_secrets};
-use crate::{client, migrate, recovery};
+use crate::{client, migrate, recovery, workload};
 
 /// The documented exit codes, other than 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,6 +122,13 @@ impl From<recovery::Error> for Failure {
             recovery::ErrorKind::Corrupt => Exit::Integrity,
         };
         Self::Line(exit, error.message)
+    }
+}
+
+impl From<workload::Error> for Failure {
+    fn from(error: workload::Error) -> Self {
+        let exit = if matches!(error, workload::Error::Usage(_)) { Exit::Usage } else { Exit::Unavailable };
+        Self::Line(exit, error.to_string())
     }
 }
 

@@ -137,7 +137,7 @@ pub fn run() -> ExitCode {
     if has_disabled_huge_pages && matches!(cli.command, Command::Lock(_) | Command::Elect(_)) {
         crate::host::memory::restore_huge_pages();
     }
-    cli.global.set_sources(sources);
+    cli.global.sources = sources;
     match dispatch(cli, &variables, &support::environment::unknown(&declared, &variables), warnings) {
         Ok(code) => code,
         Err(failure) => failure.report(),
@@ -171,7 +171,7 @@ fn dispatch(
         Command::Dev(dev) => dev.run(global),
         Command::Init(init) => init.run(global),
         Command::Config(command) => command.run(global, unknown),
-        Command::Tls(command) => command.run(global),
+        Command::Tls(access::tls::TlsCommand::Init(init)) => init.run(global),
         Command::Put(put) => client_command(async { put.run(global).await }),
         Command::Get(get) => client_command(async { get.run(global).await }),
         Command::Del(del) => client_command(async { del.run(global).await }),

@@ -36,11 +36,26 @@ use crate::wire::{
                         quorate auth user set billing --role app\n  \
                         quorate auth token create --user billing")]
 pub(in crate::cli) enum AuthCommand {
-    Status(Status),
-    Permissions(Permissions),
+    /// Show whether authentication is enabled, and which user you are
+    #[command(after_help = "Example:\n  quorate auth status")]
+    Status,
+    /// Show your own permissions, from all your roles
+    #[command(after_help = "Example:\n  quorate auth permissions")]
+    Permissions,
     Enable(Enable),
-    Disable(Disable),
-    SignIn(SignIn),
+    /// Disable authentication; users, roles and tokens are kept
+    #[command(after_help = "Example:\n  quorate auth disable")]
+    Disable,
+    /// Get a token with a password, which is prompted for or read from standard input
+    #[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth sign-in ada)")]
+    SignIn {
+        /// User name
+        #[arg(value_name = "NAME", value_parser = UserName::of_caller)]
+        user: UserName,
+        /// How long the token is valid
+        #[arg(long, value_name = "DURATION", default_value = "12h", value_parser = wait)]
+        ttl: Span,
+    },
     Recover(RecoverAdmin),
     #[command(subcommand)]
     User(UserCommand),
@@ -49,16 +64,6 @@ pub(in crate::cli) enum AuthCommand {
     #[command(subcommand)]
     Token(TokenCommand),
 }
-
-/// Show whether authentication is enabled, and which user you are
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth status")]
-pub(in crate::cli) struct Status {}
-
-/// Show your own permissions, from all your roles
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth permissions")]
-pub(in crate::cli) struct Permissions {}
 
 /// Enable authentication, and print the first administrator's token
 ///
@@ -80,57 +85,44 @@ pub(in crate::cli) struct Enable {
     overrides: bootstrap::Overrides,
 }
 
-/// Disable authentication; users, roles and tokens are kept
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth disable")]
-pub(in crate::cli) struct Disable {}
-
-/// Get a token with a password, which is prompted for or read from standard input
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  export QUORATE_TOKEN=$(quorate auth sign-in ada)")]
-pub(in crate::cli) struct SignIn {
-    /// User name
-    #[arg(value_name = "NAME", value_parser = UserName::of_caller)]
-    user: UserName,
-    /// How long the token is valid
-    #[arg(long, value_name = "DURATION", default_value = "12h", value_parser = wait)]
-    ttl: Span,
-}
-
 /// Manage users
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth user set ada --role admin --password")]
 pub(in crate::cli) enum UserCommand {
-    Set(SetUser),
+    /// Create or update a user, or map a JWT claim to roles
+    ///
+    /// A user name can be the subject of a JWT, such as ada@corp.example. With a name of the form claim:CLAIM=VALUE, every
+    /// JWT whose claim has that value gets the roles, whether or not its user exists.
+    #[command(after_help = "Examples:\n  quorate auth user set billing --role app --role reader\n  \
+                            quorate auth user set claim:realm_access.roles=billing --role app")]
+    Set {
+        /// User name, or claim:CLAIM=VALUE
+        name: UserName,
+        /// Role of the user; can be repeated, and replaces all previous roles. The role 'admin' has every permission
+        #[arg(long = "role", value_name = "ROLE")]
+        roles: Vec<Name>,
+        /// Remove all roles from the user
+        #[arg(long, conflicts_with = "roles")]
+        no_roles: bool,
+        /// Set a password, which is prompted for or read from standard input
+        #[arg(long)]
+        password: bool,
+    },
     /// Add roles to a user, and keep the user's other roles
     #[command(after_help = "Example:\n  quorate auth user grant billing reader")]
     Grant(UserRoles),
     /// Remove roles from a user, and keep the user's other roles
     #[command(after_help = "Example:\n  quorate auth user revoke billing reader")]
     Revoke(UserRoles),
-    Remove(RemoveUser),
-    List(ListUsers),
-}
-
-/// Create or update a user, or map a JWT claim to roles
-///
-/// A user name can be the subject of a JWT, such as ada@corp.example. With a name of the form claim:CLAIM=VALUE, every
-/// JWT whose claim has that value gets the roles, whether or not its user exists.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  quorate auth user set billing --role app --role reader\n  \
-                        quorate auth user set claim:realm_access.roles=billing --role app")]
-pub(in crate::cli) struct SetUser {
-    /// User name, or claim:CLAIM=VALUE
-    name: UserName,
-    /// Role of the user; can be repeated, and replaces all previous roles. The role 'admin' has every permission
-    #[arg(long = "role", value_name = "ROLE")]
-    roles: Vec<Name>,
-    /// Remove all roles from the user
-    #[arg(long, conflicts_with = "roles")]
-    no_roles: bool,
-    /// Set a password, which is prompted for or read from standard input
-    #[arg(long)]
-    password: bool,
+    /// Remove a user and revoke the user's tokens
+    #[command(after_help = "Example:\n  quorate auth user remove ada")]
+    Remove {
+        /// User name, or claim:CLAIM=VALUE
+        name: UserName,
+    },
+    /// List users with their roles
+    #[command(after_help = "Example:\n  quorate auth user list")]
+    List,
 }
 
 #[derive(Debug, clap::Args)]
@@ -141,19 +133,6 @@ pub(in crate::cli) struct UserRoles {
     #[arg(value_name = "ROLE", required = true)]
     roles: Vec<String>,
 }
-
-/// Remove a user and revoke the user's tokens
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth user remove ada")]
-pub(in crate::cli) struct RemoveUser {
-    /// User name, or claim:CLAIM=VALUE
-    name: UserName,
-}
-
-/// List users with their roles
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth user list")]
-pub(in crate::cli) struct ListUsers {}
 
 /// Manage RBAC roles and their permissions
 #[derive(Debug, clap::Subcommand)]
@@ -176,8 +155,15 @@ pub(in crate::cli) enum RoleCommand {
     /// Remove permissions from a role, and keep its other permissions
     #[command(after_help = "Example:\n  quorate auth role revoke app read:shared/")]
     Revoke(RolePermissions),
-    Remove(RemoveRole),
-    List(ListRoles),
+    /// Remove a role, also from the users who have it
+    #[command(after_help = "Example:\n  quorate auth role remove app")]
+    Remove {
+        /// Role name
+        name: Name,
+    },
+    /// List roles with their permissions
+    #[command(after_help = "Example:\n  quorate auth role list")]
+    List,
 }
 
 #[derive(Debug, clap::Args)]
@@ -195,55 +181,33 @@ pub(in crate::cli) struct RolePermissions {
     ranges: Vec<String>,
 }
 
-/// Remove a role, also from the users who have it
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth role remove app")]
-pub(in crate::cli) struct RemoveRole {
-    /// Role name
-    name: Name,
-}
-
-/// List roles with their permissions
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth role list")]
-pub(in crate::cli) struct ListRoles {}
-
 /// Manage tokens
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate auth token create --user billing --note 'nightly job'")]
 pub(in crate::cli) enum TokenCommand {
-    Create(CreateToken),
-    Revoke(RevokeToken),
-    List(ListTokens),
+    /// Create a token; it is printed only once
+    #[command(after_help = "Example:\n  quorate auth token create --user billing --ttl 90d")]
+    Create {
+        /// User who owns the token [default: you]
+        #[arg(long, value_name = "NAME", value_parser = UserName::of_caller)]
+        user: Option<UserName>,
+        /// How long the token is valid [default: it does not expire]
+        #[arg(long, value_name = "DURATION", value_parser = wait)]
+        ttl: Option<Span>,
+        /// Description of the token's purpose
+        #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+        note: String,
+    },
+    /// Revoke a token
+    #[command(after_help = "Example:\n  quorate auth token revoke 0b1c2d3e4f506172")]
+    Revoke {
+        /// Token id: the part of the token that follows 'quorate_'
+        id: Name,
+    },
+    /// List your tokens, without their secrets; an administrator sees all tokens
+    #[command(after_help = "Example:\n  quorate auth token list")]
+    List,
 }
-
-/// Create a token; it is printed only once
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth token create --user billing --ttl 90d")]
-pub(in crate::cli) struct CreateToken {
-    /// User who owns the token [default: you]
-    #[arg(long, value_name = "NAME", value_parser = UserName::of_caller)]
-    user: Option<UserName>,
-    /// How long the token is valid [default: it does not expire]
-    #[arg(long, value_name = "DURATION", value_parser = wait)]
-    ttl: Option<Span>,
-    /// Description of the token's purpose
-    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
-    note: String,
-}
-
-/// Revoke a token
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth token revoke 0b1c2d3e4f506172")]
-pub(in crate::cli) struct RevokeToken {
-    /// Token id: the part of the token that follows 'quorate_'
-    id: Name,
-}
-
-/// List your tokens, without their secrets; an administrator sees all tokens
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate auth token list")]
-pub(in crate::cli) struct ListTokens {}
 
 /// A permission on the command line.
 #[derive(Debug, Clone)]
@@ -312,7 +276,7 @@ fn until(expires_unix_ms: Option<u64>) -> String {
 impl AuthCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Status(Status {}) => {
+            Self::Status => {
                 let reply = global.client()?.auth().await?.value;
                 let text = match &reply.user {
                     _ if !reply.enabled => {
@@ -325,7 +289,7 @@ impl AuthCommand {
                 };
                 global.print(&reply, &text)
             }
-            Self::Permissions(Permissions {}) => {
+            Self::Permissions => {
                 let reply = global.client()?.permissions().await?.value;
                 let role =
                     RoleDetails { name: String::new(), rights: reply.rights.clone(), ranges: reply.ranges.clone() };
@@ -357,11 +321,11 @@ impl AuthCommand {
                 setup::warn(global, &new.other_administrators)?;
                 print(global, &new)
             }
-            Self::Disable(Disable {}) => {
+            Self::Disable => {
                 let reply = global.client()?.disable_auth().await?.value;
                 global.print(&reply, "authentication is disabled")
             }
-            Self::SignIn(SignIn { user, ttl }) => {
+            Self::SignIn { user, ttl } => {
                 let client = global.client()?;
                 let password = password(&format!("Password for {user}: "))?;
                 let ttl_seconds = Some(ttl.0.as_secs().max(1));
@@ -380,7 +344,7 @@ impl UserCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
         let (reply, name) = match self {
-            Self::Set(SetUser { name, roles, no_roles, password: prompts }) => {
+            Self::Set { name, roles, no_roles, password: prompts } => {
                 let named = no_roles || !roles.is_empty();
                 let roles = named.then(|| roles.iter().map(ToString::to_string).collect());
                 let password = if prompts { Some(password(&format!("New password for {name}: "))?) } else { None };
@@ -392,10 +356,10 @@ impl UserCommand {
             Self::Revoke(UserRoles { name, roles }) => {
                 (client.patch_user(&name, &UserPatch { revoke: roles, ..UserPatch::default() }).await?.value, name)
             }
-            Self::Remove(RemoveUser { name }) => {
+            Self::Remove { name } => {
                 return global.print(&client.delete_user(&name).await?.value, &format!("removed the user {name}"));
             }
-            Self::List(ListUsers {}) => {
+            Self::List => {
                 let reply = client.users().await?.value;
                 let password = |has| if has { "yes" } else { "-" }.to_owned();
                 let rows = reply.users.iter();
@@ -420,10 +384,10 @@ impl RoleCommand {
                 let patch = RolePatch { revoke: role.request()?, ..RolePatch::default() };
                 client.patch_role(&role.name, &patch).await?.value
             }
-            Self::Remove(RemoveRole { name }) => {
+            Self::Remove { name } => {
                 return global.print(&client.remove_role(&name).await?.value, &format!("removed the role {name}"));
             }
-            Self::List(ListRoles {}) => {
+            Self::List => {
                 let reply = client.role_details().await?.value;
                 let rows = reply.roles.iter().map(|role| vec![role.name.clone(), rights(role)]);
                 return global.print_with(&reply, |out| out.table(&["NAME", "RIGHTS"], rows));
@@ -437,16 +401,16 @@ impl TokenCommand {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let client = global.client()?;
         match self {
-            Self::Create(CreateToken { user, ttl, note }) => {
+            Self::Create { user, ttl, note } => {
                 let ttl_seconds = ttl.map(|ttl| ttl.0.as_secs().max(1));
                 let request = NewTokenRequest { user: user.map(|user| user.to_string()), ttl_seconds, note };
                 print(global, &client.create_token(&request).await?.value)
             }
-            Self::Revoke(RevokeToken { id }) => {
+            Self::Revoke { id } => {
                 let reply = client.revoke_token(&id).await?.value;
                 global.print(&reply, &format!("revoked the token {id} of {}", reply.user))
             }
-            Self::List(ListTokens {}) => {
+            Self::List => {
                 let reply = client.tokens().await?.value;
                 let rows = reply.tokens.iter().map(|token| {
                     vec![token.id.clone(), token.user.clone(), until(token.expires_unix_ms), token.note.clone()]

@@ -88,16 +88,8 @@ impl FromStr for Node {
     }
 }
 
-impl TlsCommand {
-    pub(in crate::cli) fn run(self, global: &Global) -> Result<(), Failure> {
-        match self {
-            Self::Init(init) => init.run(global),
-        }
-    }
-}
-
 impl Init {
-    fn run(self, global: &Global) -> Result<(), Failure> {
+    pub(in crate::cli) fn run(self, global: &Global) -> Result<(), Failure> {
         if !self.nodes.is_empty() && self.is_folder_of_standby() {
             return Err(Failure::usage(format!(
                 "{} belongs to a standby, whose CA would name a member of its primary; use 'quorate init' with --add or \

@@ -17,19 +17,16 @@ use crate::recovery::verification::keys::{self, Decryption};
 /// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]
 pub(in crate::cli) enum KeysCommand {
-    Generate(Generate),
+    /// Generate a key pair: write the private key to a file, and print the public key
+    ///
+    /// Add the public key (age1…) to 'recipients' of the backup target. Add the public key of a second pair too, and store
+    /// that pair elsewhere: an archive can't be restored without a private key. The files are compatible with age-keygen.
+    #[command(after_help = "Example:\n  quorate backup keys generate key.txt")]
+    Generate {
+        /// File for the private key; must not exist yet
+        file: PathBuf,
+    },
     Check(Check),
-}
-
-/// Generate a key pair: write the private key to a file, and print the public key
-///
-/// Add the public key (age1…) to 'recipients' of the backup target. Add the public key of a second pair too, and store
-/// that pair elsewhere: an archive can't be restored without a private key. The files are compatible with age-keygen.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate backup keys generate key.txt")]
-pub(in crate::cli) struct Generate {
-    /// File for the private key; must not exist yet
-    file: PathBuf,
 }
 
 /// Check that private keys decrypt an archive's full backups, and its first and last log segments
@@ -50,7 +47,7 @@ pub(in crate::cli) struct Check {
 impl KeysCommand {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Generate(Generate { file }) => {
+            Self::Generate { file } => {
                 if file.as_os_str() == "-" {
                     return Err(Failure::usage("a private key is never printed; give a file name"));
                 }

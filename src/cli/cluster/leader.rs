@@ -9,38 +9,32 @@ use crate::wire::{MemberInfo, ViewSource};
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate leader show\n  quorate leader transfer n2")]
 pub(in crate::cli) enum LeaderCommand {
-    Show(LeaderShow),
-    Transfer(LeaderTransfer),
-}
-
-/// Show the current leader
-///
-/// If no leader answers, the exit code is 3.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate leader show --output json")]
-pub(in crate::cli) struct LeaderShow {}
-
-/// Transfer leadership to another voter (planned failover)
-///
-/// The command returns when the target is elected. Writes wait during the transfer, and none fails. The target must be
-/// reachable and caught up.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate leader transfer n2")]
-pub(in crate::cli) struct LeaderTransfer {
-    /// Name or id of the voter
-    #[arg(value_name = "MEMBER")]
-    to: String,
-    /// Only check the target, and show what would happen
-    #[arg(long)]
-    dry_run: bool,
+    /// Show the current leader
+    ///
+    /// If no leader answers, the exit code is 3.
+    #[command(after_help = "Example:\n  quorate leader show --output json")]
+    Show,
+    /// Transfer leadership to another voter (planned failover)
+    ///
+    /// The command returns when the target is elected. Writes wait during the transfer, and none fails. The target must be
+    /// reachable and caught up.
+    #[command(after_help = "Example:\n  quorate leader transfer n2")]
+    Transfer {
+        /// Name or id of the voter
+        #[arg(value_name = "MEMBER")]
+        to: String,
+        /// Only check the target, and show what would happen
+        #[arg(long)]
+        dry_run: bool,
+    },
 }
 
 impl LeaderCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Show(LeaderShow {}) => show(global).await,
-            Self::Transfer(LeaderTransfer { to, dry_run: false }) => transfer(global, &to).await,
-            Self::Transfer(LeaderTransfer { to, dry_run: true }) => preview(global, &to).await,
+            Self::Show => show(global).await,
+            Self::Transfer { to, dry_run: false } => transfer(global, &to).await,
+            Self::Transfer { to, dry_run: true } => preview(global, &to).await,
         }
     }
 }

@@ -14,24 +14,18 @@ use crate::wire::{CompactReply, FormatInfo};
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate level show\n  quorate level raise")]
 pub(in crate::cli) enum LevelCommand {
-    Show(LevelShow),
-    Raise(LevelRaise),
-}
-
-/// Show the current and newest format levels, and which members block an upgrade
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate level show --output json")]
-pub(in crate::cli) struct LevelShow {}
-
-/// Raise the format level now
-///
-/// After this, no member can be downgraded to a version that does not support the level.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate level raise")]
-pub(in crate::cli) struct LevelRaise {
-    /// The new level, 12 or later [default: the newest that the contacted node supports]
-    #[arg(value_name = "LEVEL", value_parser = clap::value_parser!(u8).range(12..))]
-    to: Option<u8>,
+    /// Show the current and newest format levels, and which members block an upgrade
+    #[command(after_help = "Example:\n  quorate level show --output json")]
+    Show,
+    /// Raise the format level now
+    ///
+    /// After this, no member can be downgraded to a version that does not support the level.
+    #[command(after_help = "Example:\n  quorate level raise")]
+    Raise {
+        /// The new level, 12 or later [default: the newest that the contacted node supports]
+        #[arg(value_name = "LEVEL", value_parser = clap::value_parser!(u8).range(12..))]
+        to: Option<u8>,
+    },
 }
 
 /// Compact the history before a revision
@@ -49,11 +43,11 @@ pub(in crate::cli) struct Compact {
 impl LevelCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Show(LevelShow {}) => {
+            Self::Show => {
                 let format = format(global).await?;
                 global.print(&format, &describe(&format))
             }
-            Self::Raise(LevelRaise { to }) => {
+            Self::Raise { to } => {
                 let to = match to {
                     Some(to) => to,
                     None => format(global).await?.newest,

@@ -18,19 +18,16 @@ use crate::wire::{
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate member list\n  quorate member remove n3 --dry-run")]
 pub(in crate::cli) enum MemberCommand {
-    List(MemberList),
+    /// List the members, as the leader sees them
+    ///
+    /// If no leader answers, the list is the local view of the contacted node, and a note on standard error says so.
+    #[command(after_help = "Example:\n  quorate member list --output json")]
+    List,
     Add(MemberAdd),
     Remove(MemberRemove),
     Promote(MemberPromote),
     Set(MemberSet),
 }
-
-/// List the members, as the leader sees them
-///
-/// If no leader answers, the list is the local view of the contacted node, and a note on standard error says so.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate member list --output json")]
-pub(in crate::cli) struct MemberList {}
 
 /// Add a running node or a witness to the cluster
 ///
@@ -171,7 +168,7 @@ impl From<Role> for MemberRole {
 impl MemberCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::List(MemberList {}) => list(global).await,
+            Self::List => list(global).await,
             Self::Add(add) => add.run(global).await,
             Self::Remove(MemberRemove { member, how }) => {
                 let client = global.client()?;

@@ -19,60 +19,51 @@ use crate::wire::QuotaInfo;
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota list")]
 pub(in crate::cli) enum QuotaCommand {
-    Set(Set),
-    List(List),
+    /// Set the quota of a prefix, or of the whole store
+    ///
+    /// Existing keys are counted first.
+    #[command(allow_missing_positional = true)]
+    #[command(after_help = "Examples:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota set 100GiB")]
+    Set {
+        /// Key prefix [default: the whole store]
+        #[arg(value_name = "PREFIX")]
+        prefix: Option<OsString>,
+        /// Maximum size of keys and values, such as 500MiB
+        #[arg(value_name = "SIZE")]
+        limit: Size,
+        /// Set the quota even if usage already exceeds it; writes that increase usage are then rejected
+        #[arg(long)]
+        force: bool,
+    },
+    /// Show storage usage and all quotas
+    #[command(after_help = "Example:\n  quorate quota list --output json")]
+    List,
     #[command(visible_alias = "remove")]
-    Delete(Delete),
-}
-
-/// Set the quota of a prefix, or of the whole store
-///
-/// Existing keys are counted first.
-#[derive(Debug, clap::Args)]
-#[command(allow_missing_positional = true)]
-#[command(after_help = "Examples:\n  quorate quota set tenants/a/ 10GiB\n  quorate quota set 100GiB")]
-pub(in crate::cli) struct Set {
-    /// Key prefix [default: the whole store]
-    #[arg(value_name = "PREFIX")]
-    prefix: Option<OsString>,
-    /// Maximum size of keys and values, such as 500MiB
-    #[arg(value_name = "SIZE")]
-    limit: Size,
-    /// Set the quota even if usage already exceeds it; writes that increase usage are then rejected
-    #[arg(long)]
-    force: bool,
-}
-
-/// Show storage usage and all quotas
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate quota list --output json")]
-pub(in crate::cli) struct List {}
-
-/// Remove a quota; the keys are kept
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Examples:\n  quorate quota delete tenants/a/\n  quorate quota delete")]
-pub(in crate::cli) struct Delete {
-    /// Key prefix [default: the whole store]
-    #[arg(value_name = "PREFIX")]
-    prefix: Option<OsString>,
+    /// Remove a quota; the keys are kept
+    #[command(after_help = "Examples:\n  quorate quota delete tenants/a/\n  quorate quota delete")]
+    Delete {
+        /// Key prefix [default: the whole store]
+        #[arg(value_name = "PREFIX")]
+        prefix: Option<OsString>,
+    },
 }
 
 impl QuotaCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Set(Set { prefix, limit, force }) => {
+            Self::Set { prefix, limit, force } => {
                 let prefix = prefix_of(prefix)?;
                 let quota = global.client()?.set_quota(prefix.as_ref(), limit.0, force).await?.value;
                 global.print(&quota, &describe(&quota))
             }
-            Self::List(List {}) => {
+            Self::List => {
                 let reply = global.client()?.quotas().await?.value;
                 // The whole store comes first, whether or not it has a quota.
                 let others = reply.quotas.iter().filter(|quota| !quota.prefix.is_empty());
                 let rows = std::iter::once(&reply.total).chain(others).map(row);
                 global.print_with(&reply, |out| out.table(&["PREFIX", "LIMIT", "USED", "FULL"], rows))
             }
-            Self::Delete(Delete { prefix }) => {
+            Self::Delete { prefix } => {
                 let quota = global.client()?.delete_quota(prefix_of(prefix)?.as_ref()).await?.value;
                 global.print(&quota, &format!("removed the quota for {}", subject(&quota)))
             }

@@ -35,9 +35,18 @@ pub(super) use crate::types::has_endpoint;
 pub(super) enum ContextCommand {
     Set(Set),
     Use(Use),
-    List(List),
+    /// List the contexts; '*' marks the current one
+    #[command(after_help = "Example:\n  quorate context list")]
+    List,
     Show(Show),
-    Endpoints(Endpoints),
+    /// Print the endpoints of a context, separated by commas
+    #[command(
+        after_help = "Example:\n  quorate sync add shop --from \"$(quorate context endpoints prod)\" --data shop/"
+    )]
+    Endpoints {
+        /// Name of the context
+        name: Name,
+    },
     Remove(Remove),
 }
 
@@ -83,25 +92,12 @@ pub(super) struct Use {
     none: bool,
 }
 
-/// List the contexts; '*' marks the current one
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate context list")]
-pub(super) struct List {}
-
 /// Show the settings of a context
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  quorate context show prod --output json")]
 pub(super) struct Show {
     /// Name of the context [default: that of --context, or the current one]
     name: Option<Name>,
-}
-
-/// Print the endpoints of a context, separated by commas
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync add shop --from \"$(quorate context endpoints prod)\" --data shop/")]
-pub(super) struct Endpoints {
-    /// Name of the context
-    name: Name,
 }
 
 /// Remove a context; the files that it names are kept
@@ -114,13 +110,13 @@ pub(super) struct Remove {
 
 impl ContextCommand {
     pub(super) fn run(self, global: &Global) -> Result<(), Failure> {
-        let path = global.sources().file()?;
+        let path = global.sources.file()?;
         match self {
             Self::Set(set) => set.run(global, path),
             Self::Use(choice) => choice.run(global, path),
-            Self::List(List {}) => list(global, path),
+            Self::List => list(global, path),
             Self::Show(show) => show.run(global, path),
-            Self::Endpoints(Endpoints { name }) => {
+            Self::Endpoints { name } => {
                 let all = Contexts::read(path)?;
                 let endpoints = &all.get(name.as_str(), path)?.endpoints;
                 global.print(&json!({ "endpoints": endpoints }), &endpoints.join(","))
@@ -229,8 +225,8 @@ impl Setting {
 
 /// Builds a context from the global flags. Environment variables are ignored: they may be meant for another cluster.
 fn of_flags(global: &Global) -> Result<Context, Failure> {
-    let is_flag = |option| global.sources().of(option) == Source::Flag;
-    let given = global.sources().without_variables(global.given());
+    let is_flag = |option| global.sources.of(option) == Source::Flag;
+    let given = global.sources.without_variables(global.given());
     if given.insecure_skip_tls_verify {
         return Err(Failure::usage("--insecure-skip-tls-verify is not saved in a context; give it with each command"));
     }
@@ -358,7 +354,7 @@ fn described(all: &Contexts, name: &str, context: &Context) -> Vec<fields::Field
 /// Warns if commands in this environment will not use the current context.
 fn warn_of_variables(global: &Global, current: Option<&str>) {
     let Some(current) = current else { return };
-    let is_set = |option| global.sources().of(option) == Source::Variable;
+    let is_set = |option| global.sources.of(option) == Source::Variable;
     if is_set("context") && global.context.as_ref().is_some_and(|name| name.as_str() != current) {
         note("warning: QUORATE_CONTEXT is set, and overrides the current context");
     } else if is_set("endpoint") {

@@ -28,12 +28,12 @@ pub(in crate::cli) enum Filter {
 
 /// Writes the elements of a JSON array, one per line.
 #[derive(Default)]
-struct JsonElements {
-    count: u64,
+pub(super) struct JsonElements {
+    pub(super) count: u64,
 }
 
 impl JsonElements {
-    fn write(&mut self, out: &mut Output, element: &impl Serialize) -> Result<(), Failure> {
+    pub(super) fn write(&mut self, out: &mut Output, element: &impl Serialize) -> Result<(), Failure> {
         self.count += 1;
         out.text(&format!("{}\n{}", if self.count == 1 { "" } else { "," }, json_text(element)?))
     }

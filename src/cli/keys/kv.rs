@@ -7,9 +7,9 @@ use std::io::{self, IsTerminal as _};
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
 
-use super::browse::{self, Filter, text_line};
+use super::browse::{self, Filter, JsonElements, text_line};
 use crate::cli::Failure;
-use crate::cli::output::{Format, json_text, readable};
+use crate::cli::output::{Format, readable};
 use crate::cli::support::connect::{Global, ReadArgs, key, range, standard_input};
 use crate::cli::support::prompt::ask;
 use crate::client::{Client, Expiry, ListOptions, Precondition, WriteOptions};
@@ -221,39 +221,29 @@ pub(in crate::cli) struct List {
 
 impl List {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        let options = self.read.options()?;
+        let read = self.read.options()?;
+        let options = ListOptions { read, page_records: None, keys_only: self.keys_only, descending: self.desc };
         let range = range(self.prefix, self.start, self.end)?;
         if let Some(filter) = self.delimiter.map(Filter::Delimiter).or(self.contains.map(Filter::Contains)) {
-            let options =
-                ListOptions { read: options, page_records: None, keys_only: self.keys_only, descending: self.desc };
             return browse::list(global, &range, &filter, options, self.limit).await;
         }
         let client = global.client()?;
         let mut out = global.out();
         let mut left = self.limit.unwrap_or(u64::MAX);
         let mut cursor: Option<String> = None;
-        let mut first = true;
+        let mut elements = JsonElements::default();
         loop {
-            let page_records = left.min(PAGE_RECORDS_DEFAULT as u64);
-            let options = ListOptions {
-                read: options,
-                page_records: u32::try_from(page_records).ok(),
-                keys_only: self.keys_only,
-                descending: self.desc,
-            };
-            let page = client.list_page(&range, cursor.as_deref(), options).await?.value;
-            if first && out.format == Format::Json {
+            let page_records = u32::try_from(left.min(PAGE_RECORDS_DEFAULT as u64)).ok();
+            let page =
+                client.list_page(&range, cursor.as_deref(), ListOptions { page_records, ..options }).await?.value;
+            if cursor.is_none() && out.format == Format::Json {
                 out.text(&format!("{{\"revision\":{},\"count\":{},\"items\":[", page.revision, page.count))?;
             }
             for record in page.items.iter().take(usize::try_from(left).unwrap_or(usize::MAX)) {
                 match out.format {
-                    Format::Json => {
-                        let comma = if first { "\n" } else { ",\n" };
-                        out.text(&format!("{comma}{}", json_text(record)?))?;
-                    }
+                    Format::Json => elements.write(&mut out, record)?,
                     Format::Text => out.line(&text_line(record))?,
                 }
-                first = false;
             }
             left = left.saturating_sub(page.items.len() as u64);
             cursor = page.next_cursor.filter(|_| left > 0);
@@ -262,7 +252,7 @@ impl List {
             }
         }
         if out.format == Format::Json {
-            out.line(if first { "]}" } else { "\n]}" })?;
+            out.line(if elements.count == 0 { "]}" } else { "\n]}" })?;
         }
         out.finish()
     }

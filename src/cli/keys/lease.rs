@@ -21,60 +21,45 @@ use crate::wire::{LeaseDetails, LeaseReply};
     after_help = "Example:\n  id=$(quorate lease grant 30s)\n  quorate put workers/7 here --lease $id\n  quorate lease keepalive $id"
 )]
 pub(in crate::cli) enum LeaseCommand {
-    Grant(Grant),
-    Keepalive(Keepalive),
-    Revoke(Revoke),
-    List(List),
-    Show(Show),
+    /// Grant a lease, and print its id
+    #[command(after_help = "Example:\n  quorate lease grant 30s")]
+    Grant {
+        /// Time to live without a keepalive, 1s to 285years
+        #[arg(value_name = "TTL", value_parser = wait)]
+        ttl: Span,
+    },
+    /// Keep a lease alive until Ctrl-C, or until it expires or is revoked
+    #[command(after_help = "Example:\n  quorate lease keepalive 4711 --once")]
+    Keepalive {
+        /// Lease id
+        #[arg(allow_negative_numbers = true)]
+        id: LeaseId,
+        /// Renew the lease once, and exit
+        #[arg(long)]
+        once: bool,
+    },
+    /// Revoke a lease and delete its keys
+    #[command(after_help = "Example:\n  quorate lease revoke 4711")]
+    Revoke {
+        /// Lease id
+        #[arg(allow_negative_numbers = true)]
+        id: LeaseId,
+    },
+    /// List all leases
+    #[command(after_help = "Example:\n  quorate lease list --output json")]
+    List {
+        /// Also show the remaining time, the owner and the number of keys
+        #[arg(long)]
+        details: bool,
+    },
+    /// Show a lease's remaining TTL and its keys
+    #[command(after_help = "Example:\n  quorate lease show 4711")]
+    Show {
+        /// Lease id
+        #[arg(allow_negative_numbers = true)]
+        id: LeaseId,
+    },
     EndJob(EndJob),
-}
-
-/// Grant a lease, and print its id
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate lease grant 30s")]
-pub(in crate::cli) struct Grant {
-    /// Time to live without a keepalive, 1s to 285years
-    #[arg(value_name = "TTL", value_parser = wait)]
-    ttl: Span,
-}
-
-/// Keep a lease alive until Ctrl-C, or until it expires or is revoked
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate lease keepalive 4711 --once")]
-pub(in crate::cli) struct Keepalive {
-    /// Lease id
-    #[arg(allow_negative_numbers = true)]
-    id: LeaseId,
-    /// Renew the lease once, and exit
-    #[arg(long)]
-    once: bool,
-}
-
-/// Revoke a lease and delete its keys
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate lease revoke 4711")]
-pub(in crate::cli) struct Revoke {
-    /// Lease id
-    #[arg(allow_negative_numbers = true)]
-    id: LeaseId,
-}
-
-/// List all leases
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate lease list --output json")]
-pub(in crate::cli) struct List {
-    /// Also show the remaining time, the owner and the number of keys
-    #[arg(long)]
-    details: bool,
-}
-
-/// Show a lease's remaining TTL and its keys
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate lease show 4711")]
-pub(in crate::cli) struct Show {
-    /// Lease id
-    #[arg(allow_negative_numbers = true)]
-    id: LeaseId,
 }
 
 /// The lease is renewed this many times per TTL.
@@ -153,21 +138,21 @@ impl LeaseCommand {
                 job.run().await;
                 Ok(())
             }
-            Self::Grant(Grant { ttl }) => {
+            Self::Grant { ttl } => {
                 let lease = global.client()?.grant_lease(whole_seconds(ttl)?).await?.value;
                 global.print(&lease, &lease.id.to_string())
             }
-            Self::Keepalive(Keepalive { id, once: false }) => keep_alive(&global.client()?, id).await,
-            Self::Keepalive(Keepalive { id, once: true }) => {
+            Self::Keepalive { id, once: false } => keep_alive(&global.client()?, id).await,
+            Self::Keepalive { id, once: true } => {
                 let lease = global.client()?.keep_lease_alive(id, None).await?.value;
                 global.print(&lease, &format!("lease {} expires in {}", id.signed(), seconds(lease.ttl_seconds)))
             }
-            Self::Revoke(Revoke { id }) => {
+            Self::Revoke { id } => {
                 let reply = global.client()?.revoke_lease(id).await?.value;
                 global.print(&reply, &format!("revoked lease {} and deleted {} keys", id.signed(), reply.deleted))
             }
-            Self::List(List { details: true }) => list_details(global).await,
-            Self::List(List { details: false }) => {
+            Self::List { details: true } => list_details(global).await,
+            Self::List { details: false } => {
                 let client = global.client()?;
                 let mut all = Vec::<LeaseReply>::new();
                 let mut more = true;
@@ -179,7 +164,7 @@ impl LeaseCommand {
                 let rows = all.iter().map(|lease| vec![lease.id.cast_signed().to_string(), seconds(lease.ttl_seconds)]);
                 global.print_with(&all, |out| out.table(&["LEASE", "TTL"], rows))
             }
-            Self::Show(Show { id }) => {
+            Self::Show { id } => {
                 let lease = global.client()?.lease(id).await?.value;
                 global.print_with(&lease, |out| {
                     let left = seconds(lease.remaining_seconds);

@@ -14,7 +14,9 @@ use crate::process::{check, settings};
 #[command(after_help = "Example:\n  quorate config example > quorate.toml\n  quorate config check quorate.toml")]
 pub(in crate::cli) enum ConfigCommand {
     Check(Box<Check>),
-    Example(Example),
+    /// Print a commented configuration file with every setting
+    #[command(after_help = "Example:\n  quorate config example > quorate.toml")]
+    Example,
 }
 
 /// Check that 'quorate serve' would accept a configuration file
@@ -38,11 +40,6 @@ pub(in crate::cli) struct Check {
     settings: NodeSettings,
 }
 
-/// Print a commented configuration file with every setting
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate config example > quorate.toml")]
-pub(in crate::cli) struct Example {}
-
 /// `serve --help` lists the settings.
 fn hide_if_setting(argument: clap::Arg) -> clap::Arg {
     if argument.get_env().is_some() { argument.hide(true).help_heading(None::<&str>) } else { argument }
@@ -53,7 +50,7 @@ impl ConfigCommand {
     pub(in crate::cli) fn run(self, global: &Global, unknown: &[String]) -> Result<(), Failure> {
         match self {
             Self::Check(check) => check.run(global, unknown),
-            Self::Example(Example {}) => print_text(&config::example()),
+            Self::Example => print_text(&config::example()),
         }
     }
 }

@@ -81,23 +81,15 @@ pub(in crate::cli) struct Global {
     /// Accept any server certificate, such as one from --tls-auto; an attacker can then pose as the node
     #[arg(long, global = true)]
     insecure_skip_tls_verify: bool,
+    /// Where the options came from, which decides whether a context applies.
     #[arg(skip)]
-    sources: Sources,
+    pub(in crate::cli) sources: Sources,
     /// Resolved on first use, so that a command that does not connect never reads the contexts.
     #[arg(skip)]
     connection: OnceLock<Connection>,
 }
 
 impl Global {
-    /// Records where the options came from, which decides whether a context applies.
-    pub(in crate::cli) fn set_sources(&mut self, sources: Sources) {
-        self.sources = sources;
-    }
-
-    pub(in crate::cli) fn sources(&self) -> &Sources {
-        &self.sources
-    }
-
     /// The options of the command line and the environment, without a context.
     pub(in crate::cli) fn given(&self) -> Connection {
         Connection {

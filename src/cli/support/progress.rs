@@ -1,8 +1,11 @@
-//! Notes and progress bars on standard error, for the procedures of `recovery`.
+//! Notes, progress bars and status lines on standard error. Bars and status lines are drawn only on a terminal.
+
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::cli::failure::note;
+use crate::cli::terminal;
 use crate::recovery::{Observer, ProgressCounter};
 
 /// Shows the warnings and the progress of a recovery on standard error.
@@ -20,15 +23,23 @@ impl Observer for Console {
     }
 }
 
-/// A progress bar that counts bytes. It is hidden unless standard error is a terminal.
-pub(in crate::cli) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
-    let bar = ProgressBar::new(bytes);
+/// A progress bar that ends at `length`.
+pub(in crate::cli) fn bar(length: u64, template: &str, status: &str) -> ProgressBar {
+    let bar = ProgressBar::new(length);
     // An invalid template only affects the bar's appearance.
-    if let Ok(style) =
-        ProgressStyle::with_template("{msg:9} {bar:30} {bytes:>11} of {total_bytes:11} {bytes_per_sec:>13} {eta:>5}")
-    {
+    if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
-    crate::cli::terminal::set_status(&bar, what);
+    terminal::set_status(&bar, status);
     bar
+}
+
+/// A progress bar that counts bytes.
+pub(in crate::cli) fn bytes_bar(what: &'static str, bytes: u64) -> ProgressBar {
+    bar(bytes, "{msg:9} {bar:30} {bytes:>11} of {total_bytes:11} {bytes_per_sec:>13} {eta:>5}", what)
+}
+
+/// A progress bar that counts milliseconds.
+pub(in crate::cli) fn time_bar(duration: Duration) -> ProgressBar {
+    bar(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX), "{bar:20} {elapsed:>4}  {msg}", "starting")
 }

@@ -3,14 +3,14 @@
 //! The report is printed even if requests failed. The exit code is 3 if no request succeeded.
 
 use std::io::IsTerminal as _;
-use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 use crate::cli::Failure;
 use crate::cli::help::version;
 use crate::cli::output::Format;
 use crate::cli::support::connect::{Global, ensure_file_limit};
+use crate::cli::support::progress::time_bar;
 use crate::cli::terminal;
 use crate::config::{Size, Span, wait};
 use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Report};
@@ -148,13 +148,10 @@ impl Load {
             timeout: global.connection()?.timeout,
             preload: !self.no_preload,
         };
-        let line = progress_line(config.duration);
+        let line = time_bar(config.duration);
         let report = workload::run(&global.access()?, &config, &mut |progress| show(&line, progress));
         line.finish_and_clear();
-        let report = report.map_err(|error| match error {
-            workload::Error::Usage(message) => Failure::usage(message),
-            other => Failure::unavailable(other.to_string()),
-        })?;
+        let report = report?;
         // A script may parse both streams as the JSON report.
         if report.operations > 0 && (global.output == Format::Text || std::io::stderr().is_terminal()) {
             version::warn_if_unoptimized();
@@ -165,17 +162,6 @@ impl Load {
         }
         Ok(())
     }
-}
-
-/// A progress bar. It is hidden if standard error is not a terminal.
-fn progress_line(duration: Duration) -> ProgressBar {
-    let line = ProgressBar::new(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
-    // An invalid template only leaves the default style.
-    if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
-        line.set_style(style);
-    }
-    terminal::set_status(&line, "starting");
-    line
 }
 
 fn show(line: &ProgressBar, progress: &Progress) {

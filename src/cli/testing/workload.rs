@@ -9,17 +9,18 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::{interval, sleep};
 
 use crate::cli::support::connect::{Global, ensure_file_limit};
+use crate::cli::support::progress::time_bar;
 use crate::cli::{Failure, terminal};
 use crate::config::{Size, Span, wait};
 use crate::process::signals::signal;
 use crate::workload::history::{Operation, Writer};
-use crate::workload::{Error, Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
+use crate::workload::{Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
 
 /// How often progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
@@ -107,17 +108,13 @@ impl WorkloadCommand {
             ProtocolName::Etcd => RecordingProtocol::Etcd,
             ProtocolName::Mixed => RecordingProtocol::Mixed,
         };
-        let recording = Recording::start(protocol, global.access()?, &config, sink);
-        let recording = recording.map_err(|error| match error {
-            Error::Usage(message) => Failure::usage(message),
-            other => Failure::unavailable(other.to_string()),
-        })?;
+        let recording = Recording::start(protocol, global.access()?, &config, sink)?;
         let head = recording.head();
         // The clients are already running. The bounded channel makes them wait for the file, and they stop if it can't
         // be created.
         let writer = Writer::new(create(&self.history)?, &head).map_err(|error| unwritable(&self.history, &error))?;
         let writing = write(writer, operations)?;
-        let line = progress_line(self.duration.0);
+        let line = time_bar(self.duration.0);
         load(&recording, self.duration.0, signals, &line, &writing).await;
         terminal::set_status(&line, "reading all keys");
         let (summary, watches) = recording.finish(signal()?).await;
@@ -252,16 +249,6 @@ fn create(path: &Path) -> Result<Box<dyn Write + Send>, Failure> {
 
 fn unwritable(path: &Path, error: &io::Error) -> Failure {
     Failure::usage(format!("can't write {}: {error}", path.display()))
-}
-
-/// A progress bar. It is hidden if standard error is not a terminal.
-fn progress_line(duration: Duration) -> ProgressBar {
-    let line = ProgressBar::new(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX));
-    // An invalid template only leaves the default style.
-    if let Ok(style) = ProgressStyle::with_template("{bar:20} {elapsed:>4}  {msg}") {
-        line.set_style(style);
-    }
-    line
 }
 
 fn text_of(name: &str, summary: &Summary, watches: &WatchReport) -> String {

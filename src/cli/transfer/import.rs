@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use encoding_rs::Encoding;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::json;
 
 use super::export::FormatName;
@@ -16,6 +16,7 @@ use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
+use crate::cli::support::progress::bar;
 use crate::cli::support::prompt::optional_password;
 use crate::cli::{Failure, terminal};
 use crate::client::Client;
@@ -204,7 +205,7 @@ impl Import {
         parsed.warnings.iter().for_each(|warning| note(warning));
         let (entries, duplicates) = validated?;
 
-        let line = progress(entries.len() as u64);
+        let line = bar(entries.len() as u64, "{bar:20} {pos} of {len}, {per_sec}  {msg}", "");
         let show = |phase: Phase, keys: usize| {
             terminal::set_status(&line, if phase == Phase::Comparing { "comparing" } else { "writing" });
             line.set_position(keys as u64);
@@ -364,16 +365,6 @@ async fn follow(
 
 pub(super) fn is_url(name: &str) -> bool {
     name.starts_with("http://") || name.starts_with("https://")
-}
-
-/// A progress bar. It is hidden if standard error is not a terminal.
-fn progress(keys: u64) -> ProgressBar {
-    let line = ProgressBar::new(keys);
-    // An invalid template only leaves the default style.
-    if let Ok(style) = ProgressStyle::with_template("{bar:20} {pos} of {len}, {per_sec}  {msg}") {
-        line.set_style(style);
-    }
-    line
 }
 
 #[cfg(test)]

@@ -35,22 +35,52 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[command(after_help = "Examples:\n  quorate sync add shop --from http://10.1.0.1:7480 --data shop/\n  \
     quorate sync add orders --to kafka://10.2.0.1:9092/orders --data orders/\n  quorate sync list\n  quorate sync switch shop")]
 pub(in crate::cli) enum SyncCommand {
-    List(List),
+    /// List all syncs with their lag
+    #[command(after_help = "Example:\n  quorate sync list --output json")]
+    List,
     Add(Add),
-    Pause(Pause),
-    Resume(Resume),
-    Verify(Verify),
+    /// Pause a sync; its keys are left unchanged
+    #[command(after_help = "Example:\n  quorate sync pause shop")]
+    Pause {
+        /// Name of the sync
+        #[arg(value_name = "NAME")]
+        name: Name,
+    },
+    /// Resume a paused sync
+    #[command(after_help = "Example:\n  quorate sync resume shop")]
+    Resume {
+        /// Name of the sync
+        #[arg(value_name = "NAME")]
+        name: Name,
+    },
+    /// Compare a mirror with its source and repair differences, or resend every key to a feed's sink
+    #[command(after_help = "Example:\n  quorate sync verify shop")]
+    Verify {
+        /// Name of the sync
+        #[arg(value_name = "NAME")]
+        name: Name,
+    },
     CopyUsers(CopyUsers),
     Switch(Switch),
-    Promote(Promote),
+    /// Failover: end a mirror whose source is lost, so that clients can write here
+    ///
+    /// Changes that were not replicated yet remain only at the source. The output shows the lag when the source was last
+    /// seen.
+    #[command(after_help = "Example:\n  quorate sync promote shop")]
+    Promote {
+        /// Name of the sync
+        #[arg(value_name = "NAME")]
+        name: Name,
+    },
     Rejoin(Rejoin),
-    Remove(Remove),
+    /// Remove a sync. A feed stops delivering; mirrored keys are kept and become writable
+    #[command(after_help = "Example:\n  quorate sync remove orders")]
+    Remove {
+        /// Name of the sync
+        #[arg(value_name = "NAME")]
+        name: Name,
+    },
 }
-
-/// List all syncs with their lag
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync list --output json")]
-pub(in crate::cli) struct List {}
 
 /// Create or update a mirror (--from) or a feed (--to)
 #[derive(Debug, clap::Args)]
@@ -177,72 +207,22 @@ pub(in crate::cli) struct Rejoin {
     copy_users: bool,
 }
 
-/// Remove a sync. A feed stops delivering; mirrored keys are kept and become writable
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync remove orders")]
-pub(in crate::cli) struct Remove {
-    /// Name of the sync
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
-/// Pause a sync; its keys are left unchanged
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync pause shop")]
-pub(in crate::cli) struct Pause {
-    /// Name of the sync
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
-/// Resume a paused sync
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync resume shop")]
-pub(in crate::cli) struct Resume {
-    /// Name of the sync
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
-/// Compare a mirror with its source and repair differences, or resend every key to a feed's sink
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync verify shop")]
-pub(in crate::cli) struct Verify {
-    /// Name of the sync
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
-/// Failover: end a mirror whose source is lost, so that clients can write here
-///
-/// Changes that were not replicated yet remain only at the source. The output shows the lag when the source was last
-/// seen.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate sync promote shop")]
-pub(in crate::cli) struct Promote {
-    /// Name of the sync
-    #[arg(value_name = "NAME")]
-    name: Name,
-}
-
 impl SyncCommand {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
         let (name, action, done) = match self {
-            Self::List(List {}) => return list(global).await,
+            Self::List => return list(global).await,
             Self::Add(add) => return add.run(global).await,
             Self::Rejoin(rejoin) => return rejoin.run(global).await,
-            Self::Remove(Remove { name }) => {
+            Self::Remove { name } => {
                 let sync = global.client()?.remove_sync(&name).await?.value;
                 return global.print(&sync, &format!("{name} has ended at revision {}", sync.revision));
             }
-            Self::Pause(Pause { name }) => (name, SyncAction::Pause, "is paused"),
-            Self::Resume(Resume { name }) => (name, SyncAction::Resume, "is resumed"),
-            Self::Verify(Verify { name }) => {
-                (name, SyncAction::Verify, "is checking all keys; see 'quorate sync list'")
-            }
+            Self::Pause { name } => (name, SyncAction::Pause, "is paused"),
+            Self::Resume { name } => (name, SyncAction::Resume, "is resumed"),
+            Self::Verify { name } => (name, SyncAction::Verify, "is checking all keys; see 'quorate sync list'"),
             Self::CopyUsers(copy_users) => return copy_users.run(global).await,
             Self::Switch(switch) => return switch.run(global).await,
-            Self::Promote(Promote { name }) => return promote(global, &name).await,
+            Self::Promote { name } => return promote(global, &name).await,
         };
         let sync = global.client()?.control_sync(&name, action).await?.value;
         global.print(&sync, &format!("{name} {done}"))

@@ -232,7 +232,7 @@ impl Init {
             witness: self.witness(),
         };
         new.check()?;
-        let contexts = global.sources().file()?;
+        let contexts = global.sources.file()?;
         context::check_unused(contexts, &self.cluster)?;
         let primary_dir = self.primary_dir.as_deref().or(self.standby_of.as_ref().map(|name| Path::new(name.as_str())));
         let _lock = primary_dir.and_then(files::lock);
@@ -353,7 +353,7 @@ fn update_contexts(global: &Global, cluster: &Cluster) -> Result<(), Failure> {
     let endpoints = cluster.endpoints();
     let mut earlier = context::endpoints_in(&copy, &cluster.name)?;
     earlier.extend(cluster.replaced.iter().map(|member| member.node.client_url()));
-    if let Ok(file) = global.sources().file() {
+    if let Ok(file) = global.sources.file() {
         let ca = files::absolute(&cluster.file(files::CA))?;
         let ca = cluster.state.rotates(KeyKind::Ca).then_some(ca.as_path());
         context::follow(file, &cluster.name, &earlier, &endpoints, ca)?;

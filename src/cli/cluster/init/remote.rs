@@ -27,7 +27,7 @@ pub(super) struct Survey {
 
 /// The connection to the members that have a folder, by default as the administrator that `init` has created.
 fn connection(global: &Global, cluster: &Cluster) -> Result<Connection, Failure> {
-    let mut connection = context::for_cluster(global.given(), &cluster.name, cluster.endpoints(), global.sources())?;
+    let mut connection = context::for_cluster(global.given(), &cluster.name, cluster.endpoints(), &global.sources)?;
     connection.cacert = Some(cluster.file(CA));
     if connection.token_file.is_none() && connection.login.is_none() {
         connection.token_file = Some(cluster.file(files::TOKEN));

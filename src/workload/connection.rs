@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 
 use super::plan::Endpoint;
 use crate::net::names::{Names, Server};
-use crate::tls::{self, Stream};
+use crate::tls::{self, ClientTls, Stream};
 
 /// The largest response that is accepted, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -53,15 +53,20 @@ pub(super) enum ExchangeError {
     Unanswered,
 }
 
+/// Connects to a server, with TLS if its settings are given.
+pub(super) async fn dial(host: String, port: u16, tls: Option<ClientTls>) -> std::io::Result<TokioIo<Stream>> {
+    let stream = Names::system().connect(&host, port, Server::Unverified).await?;
+    stream.set_nodelay(true)?;
+    Ok(TokioIo::new(match tls {
+        Some(tls) => tls.connect(&host, stream).await?,
+        None => stream.into(),
+    }))
+}
+
 impl Connection {
     pub(super) async fn open(endpoint: &Endpoint) -> std::io::Result<Self> {
-        let stream = Names::system().connect(&endpoint.host, endpoint.port, Server::Unverified).await?;
-        stream.set_nodelay(true)?;
-        let stream = match &endpoint.tls {
-            Some(tls) => tls.connect(&endpoint.host, stream).await?,
-            None => stream.into(),
-        };
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(std::io::Error::other)?;
+        let stream = dial(endpoint.host.clone(), endpoint.port, endpoint.tls.clone()).await?;
+        let (sender, driver) = http1::handshake(stream).await.map_err(std::io::Error::other)?;
         Ok(Self { sender, driver: Some(Box::pin(driver)), authorization: endpoint.authorization.clone() })
     }
 

@@ -2,13 +2,12 @@
 
 use std::io;
 
-use hyper_util::rt::TokioIo;
 use tonic::metadata::MetadataValue;
 
+use super::connection::dial;
 use super::plan::Endpoint;
 use crate::etcd_proto::Client;
-use crate::net::names::{Names, Server};
-use crate::tls::{ClientTls, Stream};
+use crate::tls::ClientTls;
 
 /// Connects at once. If the connection breaks, the next call opens a new one. A call is never retried.
 pub(super) async fn connect(endpoint: &Endpoint) -> io::Result<Client> {
@@ -16,19 +15,7 @@ pub(super) async fn connect(endpoint: &Endpoint) -> io::Result<Client> {
     let port = endpoint.port;
     let tls = endpoint.tls.as_ref().map(ClientTls::for_http2);
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let connector = tower::service_fn(move |_| {
-        let host = host.clone();
-        let tls = tls.clone();
-        async move {
-            let stream = Names::system().connect(&host, port, Server::Unverified).await?;
-            stream.set_nodelay(true)?;
-            let stream: Stream = match tls {
-                Some(tls) => tls.connect(&host, stream).await?,
-                None => stream.into(),
-            };
-            io::Result::Ok(TokioIo::new(stream))
-        }
-    });
+    let connector = tower::service_fn(move |_| dial(host.clone(), port, tls.clone()));
     let url = format!("{scheme}://{}", endpoint.authority.to_str().map_err(io::Error::other)?);
     let target = tonic::transport::Endpoint::from_shared(url).map_err(io::Error::other)?;
     let mut client = Client::new(target.connect_with_connector(connector).await.map_err(io::Error::other)?);

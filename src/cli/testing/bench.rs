@@ -19,36 +19,20 @@ use crate::workload::{self, Kind, Latency, LoadConfig, Progress, Report};
 #[derive(Debug, clap::Subcommand)]
 #[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s")]
 pub(in crate::cli) enum BenchCommand {
-    Put(PutLoad),
-    Get(GetLoad),
-    Stale(StaleLoad),
+    /// Benchmark writes
+    #[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s --value-size 256")]
+    Put(Load),
+    /// Benchmark linearizable reads
+    #[command(after_help = "Example:\n  quorate bench get --clients 64 --duration 10s --keys 20000")]
+    Get(Load),
+    /// Benchmark stale reads, which each node serves from its local state
+    #[command(after_help = "Example:\n  quorate bench stale --clients 64 --duration 10s --output json")]
+    Stale(Load),
     Mixed(MixedLoad),
-    Txn(TxnLoad),
+    /// Benchmark transactions with one comparison, one write and one read
+    #[command(after_help = "Example:\n  quorate bench txn --clients 16 --duration 10s")]
+    Txn(Load),
     Watch(WatchLoad),
-}
-
-/// Benchmark writes
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench put --clients 64 --duration 10s --value-size 256")]
-pub(in crate::cli) struct PutLoad {
-    #[command(flatten)]
-    load: Load,
-}
-
-/// Benchmark linearizable reads
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench get --clients 64 --duration 10s --keys 20000")]
-pub(in crate::cli) struct GetLoad {
-    #[command(flatten)]
-    load: Load,
-}
-
-/// Benchmark stale reads, which each node serves from its local state
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench stale --clients 64 --duration 10s --output json")]
-pub(in crate::cli) struct StaleLoad {
-    #[command(flatten)]
-    load: Load,
 }
 
 /// Benchmark a mix of linearizable reads and writes
@@ -58,14 +42,6 @@ pub(in crate::cli) struct MixedLoad {
     /// Average number of reads per write
     #[arg(long, value_name = "COUNT", default_value_t = 9)]
     reads_per_write: u32,
-    #[command(flatten)]
-    load: Load,
-}
-
-/// Benchmark transactions with one comparison, one write and one read
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench txn --clients 16 --duration 10s")]
-pub(in crate::cli) struct TxnLoad {
     #[command(flatten)]
     load: Load,
 }
@@ -83,9 +59,9 @@ pub(in crate::cli) struct WatchLoad {
     load: Load,
 }
 
-/// The options that all benchmarks share.
+// The options that all benchmarks share.
 #[derive(Debug, clap::Args)]
-struct Load {
+pub(in crate::cli) struct Load {
     /// Number of concurrent clients; each sends one request at a time
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     clients: usize,
@@ -118,11 +94,11 @@ struct Load {
 impl BenchCommand {
     pub(in crate::cli) fn run(self, global: &Global) -> Result<(), Failure> {
         match self {
-            Self::Put(put) => put.load.run(Kind::Put, global),
-            Self::Get(get) => get.load.run(Kind::Get, global),
-            Self::Stale(stale) => stale.load.run(Kind::Stale, global),
+            Self::Put(load) => load.run(Kind::Put, global),
+            Self::Get(load) => load.run(Kind::Get, global),
+            Self::Stale(load) => load.run(Kind::Stale, global),
             Self::Mixed(mixed) => mixed.load.run(Kind::Mixed { reads_per_write: mixed.reads_per_write }, global),
-            Self::Txn(txn) => txn.load.run(Kind::Txn, global),
+            Self::Txn(load) => load.run(Kind::Txn, global),
             Self::Watch(watch) => {
                 ensure_file_limit(watch.watchers + watch.load.clients)?;
                 watch.load.run(Kind::Watch { watchers: watch.watchers }, global)

@@ -35,7 +35,7 @@ pub struct Put {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_revision: Option<u64>,
     /// Only if there is no such key.
-    #[serde(default, skip_serializing_if = "is_false")]
+    #[serde(default, skip_serializing_if = "is_default")]
     pub if_absent: bool,
 }
 
@@ -326,10 +326,6 @@ impl Txn {
     }
 }
 
-fn is_false(value: &bool) -> bool {
-    !value
-}
-
-fn is_default(value: &Consistency) -> bool {
-    *value == Consistency::default()
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

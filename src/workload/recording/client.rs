@@ -21,7 +21,6 @@ use super::{LastAcknowledged, RecordingContext, RecordingProtocol};
 use crate::workload::connection::{Connection, ExchangeError};
 use crate::workload::grpc;
 use crate::workload::history::{Action, List, Nanos, Operation, Outcome, Response};
-use crate::workload::plan::Endpoint;
 use crate::{clock, etcd_proto};
 
 /// How long after its deadline a client still waits for a response.
@@ -49,7 +48,7 @@ pub(super) struct Client {
     /// occur.
     home: usize,
     /// The open HTTP connections, by node.
-    connections: Vec<Option<Connection>>,
+    connections: BTreeMap<usize, Connection>,
     /// The gRPC connections, by node.
     channels: BTreeMap<usize, etcd_proto::Client>,
     random: SmallRng,
@@ -72,7 +71,7 @@ pub(super) enum Cursor {
 impl Client {
     pub(super) fn new(shared: Arc<RecordingContext>, number: u32, home: usize) -> Self {
         let random = SmallRng::seed_from_u64(shared.config.seed.wrapping_add(1 + u64::from(number)));
-        Self { shared, number, home, connections: Vec::new(), channels: BTreeMap::new(), random, failures: 0 }
+        Self { shared, number, home, connections: BTreeMap::new(), channels: BTreeMap::new(), random, failures: 0 }
     }
 
     /// Runs until it is stopped.
@@ -152,12 +151,7 @@ impl Client {
             Outcome::Done(_) => self.failures = 0,
             Outcome::Refused(_) | Outcome::Unknown(_) => self.failures = self.failures.saturating_add(1),
         }
-        let changed = match &outcome {
-            Outcome::Done(Response::Failed(_)) => false,
-            Outcome::Done(_) => action.writes(),
-            Outcome::Refused(_) | Outcome::Unknown(_) => false,
-        };
-        if changed {
+        if action.writes() && matches!(&outcome, Outcome::Done(response) if !matches!(response, Response::Failed(_))) {
             shared.acknowledged(LastAcknowledged { acknowledged: 0, sent, answered: clock::now() });
         }
         if shared.protocol != RecordingProtocol::Http {
@@ -169,7 +163,8 @@ impl Client {
             client: self.number,
             node: u32::try_from(node).unwrap_or(u32::MAX),
             called,
-            returned: return_time(&outcome, returned),
+            // An operation with unknown outcome has no return time, even if the client got an error.
+            returned: (!matches!(outcome, Outcome::Unknown(_))).then_some(returned),
             action,
             outcome: outcome.clone(),
         };
@@ -245,37 +240,32 @@ impl Client {
             Ok(request) => request,
             Err(error) => return (refused(error.to_string()), None),
         };
-        let connection = match self.connection(node, &endpoint).await {
-            Ok(connection) => connection,
-            Err(code) => return (refused(code), None),
+        let mut open = self.connections.remove(&node);
+        if let Some(connection) = &mut open
+            && !connection.is_open().await
+        {
+            open = None;
+        }
+        let mut connection = match open {
+            Some(connection) => connection,
+            None => match timeout(CONNECT_TIMEOUT, Connection::open(&endpoint)).await {
+                Ok(Ok(connection)) => connection,
+                Ok(Err(_)) => return (refused("connect_failed"), None),
+                Err(_) => return (refused("connect_timeout"), None),
+            },
         };
         let answer = timeout(deadline + RESPONSE_SLACK, connection.exchange(request)).await;
         let lost = match answer {
-            Ok(Ok(answer)) => return exchange::outcome(action, &answer),
+            Ok(Ok(answer)) => {
+                self.connections.insert(node, connection);
+                return exchange::outcome(action, &answer);
+            }
             Ok(Err(ExchangeError::Unsent)) => refused("connection_closed"),
             Ok(Err(ExchangeError::CertificateRejected)) => refused("certificate_rejected"),
             Ok(Err(ExchangeError::Unanswered)) => unknown("connection_lost"),
             Err(_) => unknown("timeout"),
         };
-        self.connections[node] = None;
         (lost, None)
-    }
-
-    /// The connection to a node. It is opened if necessary.
-    async fn connection(&mut self, node: usize, endpoint: &Endpoint) -> Result<&mut Connection, &'static str> {
-        if self.connections.len() <= node {
-            self.connections.resize_with(node + 1, || None);
-        }
-        let slot = &mut self.connections[node];
-        let is_open = match slot {
-            Some(connection) => connection.is_open().await,
-            None => false,
-        };
-        if !is_open {
-            let opened = timeout(CONNECT_TIMEOUT, Connection::open(endpoint)).await;
-            *slot = Some(opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")?);
-        }
-        slot.as_mut().ok_or("connect_failed")
     }
 
     /// Backs off if the last operation failed.
@@ -283,14 +273,6 @@ impl Client {
         if self.failures > 0 {
             sleep(self.backoff()).await;
         }
-    }
-}
-
-/// An operation with unknown outcome has no return time, even if the client got an error.
-fn return_time(outcome: &Outcome, at: Nanos) -> Option<Nanos> {
-    match outcome {
-        Outcome::Done(_) | Outcome::Refused(_) => Some(at),
-        Outcome::Unknown(_) => None,
     }
 }
 

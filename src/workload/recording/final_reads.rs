@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::future::{Either, join_all, select};
-use tokio::sync::watch;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use super::RecordingContext;
@@ -26,45 +26,36 @@ pub(super) async fn read_all(
     first_client: u32,
     cut_short: impl Future<Output = ()>,
 ) -> u64 {
-    let keys: Arc<[String]> = shared.keys.used().into();
+    let keys = shared.keys.used();
     shared.counters.lock().keys(keys.len());
     let nodes = shared.nodes();
     // The keys that any node has returned.
-    let (is_read, _) = watch::channel(vec![false; keys.len()]);
-    let is_read = Arc::new(is_read);
+    let is_read = Mutex::new(vec![false; keys.len()]);
     let readers = (0..nodes * READERS).map(|reader| {
         let client = Client::new(shared.clone(), first_client.saturating_add(reader as u32), reader / READERS);
-        read(client, reader / READERS, reader % READERS, keys.clone(), is_read.clone())
+        read(client, reader / READERS, reader % READERS, &keys, &is_read)
     });
     let reading = timeout(shared.config.final_timeout, join_all(readers));
     if let Either::Right(_) = select(pin!(reading), pin!(cut_short)).await {
         tracing::warn!("the final reads were interrupted");
     }
-    let is_read = is_read.borrow();
-    is_read.iter().filter(|is_read| !**is_read).count() as u64
+    is_read.lock().iter().filter(|is_read| !**is_read).count() as u64
 }
 
 /// Reads this reader's share of the keys at one node. Gives up on a dead node once other nodes have returned them.
-async fn read(
-    mut client: Client,
-    node: usize,
-    first: usize,
-    keys: Arc<[String]>,
-    is_read: Arc<watch::Sender<Vec<bool>>>,
-) {
+async fn read(mut client: Client, node: usize, first: usize, keys: &[String], is_read: &Mutex<Vec<bool>>) {
     let mut failures = 0;
     for index in (first..keys.len()).step_by(READERS) {
         loop {
             let action = Action::Get(Get { key: keys[index].clone(), ..Get::default() });
             let Some(ended) = client.perform(action, None, node).await else { return };
             if matches!(ended.outcome, Outcome::Done(_)) {
-                is_read.send_modify(|is_read| is_read[index] = true);
+                is_read.lock()[index] = true;
                 failures = 0;
                 break;
             }
             failures += 1;
-            let all_read = |is_read: &Vec<bool>| is_read.iter().all(|is_read| *is_read);
-            if failures >= FAILURES_MAX && all_read(&is_read.borrow()) {
+            if failures >= FAILURES_MAX && !is_read.lock().contains(&false) {
                 return;
             }
             client.back_off_if_failed().await;

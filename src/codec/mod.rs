@@ -1,5 +1,5 @@
-//! Byte encodings shared by all formats: order-preserving composite keys ([`ordered`]), versioned and checksummed
-//! frames for disk and network ([`framed`]), and text files saved by users ([`text`]).
+//! Byte encodings shared by all formats: versioned and checksummed frames for disk and network ([`framed`]), and
+//! text files saved by users ([`text`]).
 //!
 //! Corrupt data and newer formats are distinguished, and neither is decoded. Each module that has a format owns its
 //! versions.
@@ -8,7 +8,6 @@ pub(crate) mod bbolt;
 pub(crate) mod binary;
 pub mod framed;
 pub(crate) mod invisible;
-pub mod ordered;
 pub(crate) mod secret;
 pub(crate) mod sha256;
 pub(crate) mod shared;

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use super::record::RemovedRecords;
 use super::timeline::Timeline;
 use super::version_chain::RecordId;
-use crate::codec::{binary, framed, ordered};
+use crate::codec::{binary, framed};
 use crate::state::access::users::Users;
 use crate::state::internal::backup_targets::Targets;
 use crate::state::internal::internal_keys::InternalMark;
@@ -189,9 +189,9 @@ pub(in crate::state) fn decode_file_key(bytes: &[u8]) -> Result<u64, Error> {
 /// Reads a `Record` key.
 pub(in crate::state) fn decode_record_key(bytes: &[u8]) -> Result<RecordId, Error> {
     let parse = || {
-        let (revision, rest) = ordered::take_u64(bytes.strip_prefix(&[RECORDS])?).ok()?;
-        let (sub, rest) = ordered::take_u32(rest).ok()?;
-        rest.is_empty().then_some(RecordId { revision: Revision::new(revision), sub })
+        let (revision, sub) = bytes.strip_prefix(&[RECORDS])?.split_first_chunk()?;
+        let sub = u32::from_be_bytes(sub.try_into().ok()?);
+        Some(RecordId { revision: Revision::new(u64::from_be_bytes(*revision)), sub })
     };
     parse().ok_or_else(|| corrupt_key(bytes))
 }

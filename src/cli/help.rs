@@ -1,13 +1,21 @@
-//! The layout of the help: commands grouped by task, and a short `-h` that points to the complete `--help`.
+//! What the program says about itself: its help, its version, and shell completions.
 //!
+//! The help groups commands by task, and a short `-h` points to the complete `--help`.
 //! Manual pages and completions are generated from the definition without this layout.
 
-pub(super) mod completions;
 pub(super) mod hints;
 pub(super) mod man;
-pub(super) mod version;
+
+use std::sync::LazyLock;
 
 use clap::Command;
+use clap_complete::Shell;
+
+use crate::cli::Failure;
+use crate::cli::failure::note;
+use crate::cli::output::print_text;
+use crate::state::Level;
+use crate::types::build;
 
 /// Every top-level command, under its heading.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -104,4 +112,35 @@ fn with_short_help(command: Command, path: &str) -> Command {
             let path = format!("{path} {}", child.get_name());
             with_short_help(child, &path)
         })
+}
+
+/// Print a shell completion script
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate completions bash > /etc/bash_completion.d/quorate")]
+pub(in crate::cli) struct Completions {
+    /// The shell
+    shell: Shell,
+}
+
+impl Completions {
+    pub(in crate::cli) fn run(self, mut command: clap::Command) -> Result<(), Failure> {
+        // Generate into a buffer, because the generator panics on a closed pipe.
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut command, "quorate", &mut script);
+        print_text(&String::from_utf8_lossy(&script))
+    }
+}
+
+/// What `--version` prints after the program's name.
+pub(in crate::cli) fn version() -> &'static str {
+    static TEXT: LazyLock<String> =
+        LazyLock::new(|| build::describe(&build::reported_version(), Some(Level::NEWEST.get())));
+    &TEXT
+}
+
+/// Warns on standard error if this program is unoptimized.
+pub(in crate::cli) fn warn_if_unoptimized() {
+    if let Some(warning) = build::UNOPTIMIZED_WARNING {
+        note(&format!("warning: {warning}"));
+    }
 }

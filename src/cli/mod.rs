@@ -33,7 +33,7 @@ use crate::process;
 
 /// A strongly consistent key-value store: Raft, plain HTTP, disaster recovery built in
 #[derive(Debug, Parser)]
-#[command(name = "quorate", version = help::version::of_this_program(), propagate_version = true, max_term_width = 100)]
+#[command(name = "quorate", version = help::version(), propagate_version = true, max_term_width = 100)]
 #[command(after_help = "Exit codes: 0 success, 1 rejected or partly done, 2 usage error,\n\
      3 unavailable or outcome unknown, 4 corrupt data\n\n\
      Example:\n  \
@@ -50,7 +50,7 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum Command {
     Serve(Box<server::serve::Serve>),
-    Dev(server::dev::Dev),
+    Dev(server::serve::Dev),
     Init(cluster::init::Init),
     Etcd(server::etcd::Etcd),
     #[command(subcommand)]
@@ -62,7 +62,7 @@ enum Command {
     History(keys::browse::History),
     Changes(keys::changes::Changes),
     Undo(recovery::undo::Undo),
-    Txn(keys::txn::TxnFile),
+    Txn(keys::kv::TxnFile),
     Watch(keys::watch::Watch),
     #[command(subcommand)]
     Lease(keys::lease::LeaseCommand),
@@ -76,13 +76,13 @@ enum Command {
     #[command(subcommand)]
     Member(cluster::member::MemberCommand),
     #[command(subcommand)]
-    Leader(cluster::leader::LeaderCommand),
+    Leader(cluster::member::LeaderCommand),
     #[command(subcommand)]
     Level(cluster::level::LevelCommand),
     Compact(cluster::level::Compact),
     #[command(subcommand)]
     Quota(cluster::quota::QuotaCommand),
-    Usage(keys::usage::Usage),
+    Usage(keys::browse::Usage),
     #[command(subcommand)]
     Snapshot(recovery::snapshot::SnapshotCommand),
     #[command(subcommand)]
@@ -100,7 +100,7 @@ enum Command {
     #[command(subcommand)]
     Audit(access::audit::AuditCommand),
     Alarms(cluster::alarms::Alarms),
-    Events(cluster::events::Events),
+    Events(cluster::alarms::Events),
     Verify(cluster::verify::Verify),
     Recover(recovery::recover::Recover),
     #[command(subcommand)]
@@ -109,7 +109,7 @@ enum Command {
     Bench(testing::bench::BenchCommand),
     Workload(testing::workload::WorkloadCommand),
     CheckHistory(testing::check_history::CheckHistory),
-    Completions(help::completions::Completions),
+    Completions(help::Completions),
     Man(help::man::Man),
 }
 

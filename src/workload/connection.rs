@@ -1,9 +1,10 @@
-//! An HTTP/1.1 connection driven directly by the client that uses it.
+//! Connections to a node: HTTP/1.1, driven directly by the client that uses it, and gRPC for etcd's API.
 //!
-//! It must not be reused after an error. The error says whether the request may have reached the server. There is no
+//! An HTTP connection must not be reused after an error. The error says whether the request may have reached the server. There is no
 //! pooling, redirect or retry, which keeps the load generator cheap.
 
 use std::future::poll_fn;
+use std::io;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -13,8 +14,10 @@ use http::{HeaderMap, HeaderValue, Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use tonic::metadata::MetadataValue;
 
 use super::plan::Endpoint;
+use crate::etcd_proto::Client;
 use crate::net::names::{Names, Server};
 use crate::tls::{self, ClientTls, Stream};
 
@@ -147,6 +150,27 @@ fn drive(driver: &mut Option<Pin<Box<Driver>>>, context: &mut Context<'_>) {
     if driver.as_mut().is_some_and(|driver| driver.as_mut().poll(context).is_ready()) {
         *driver = None;
     }
+}
+
+/// Connects at once. If the connection breaks, the next call opens a new one. A call is never retried.
+pub(super) async fn connect_grpc(endpoint: &Endpoint) -> io::Result<Client> {
+    let host = endpoint.host.clone();
+    let port = endpoint.port;
+    let tls = endpoint.tls.as_ref().map(ClientTls::for_http2);
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let connector = tower::service_fn(move |_| dial(host.clone(), port, tls.clone()));
+    let url = format!("{scheme}://{}", endpoint.authority.to_str().map_err(io::Error::other)?);
+    let target = tonic::transport::Endpoint::from_shared(url).map_err(io::Error::other)?;
+    let mut client = Client::new(target.connect_with_connector(connector).await.map_err(io::Error::other)?);
+    if let Some(token) = endpoint.authorization.as_ref().and_then(|value| value.as_bytes().strip_prefix(b"Bearer ")) {
+        client.metadata.insert("token", MetadataValue::try_from(token).map_err(io::Error::other)?);
+    }
+    Ok(client)
+}
+
+/// Makes calls fail, and streams end, while the node has no leader.
+pub(super) fn require_leader(client: &mut Client) {
+    client.metadata.insert("hasleader", MetadataValue::from_static("true"));
 }
 
 #[cfg(test)]

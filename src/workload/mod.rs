@@ -6,13 +6,11 @@
 //! requests that were due meanwhile (no coordinated omission). A load run does not check the values it reads.
 
 mod connection;
-mod grpc;
 pub mod history;
 mod plan;
 mod recording;
 mod requests;
 mod stats;
-mod watcher;
 mod worker;
 
 use std::sync::Arc;

@@ -13,6 +13,9 @@ use serde_json::json;
 use super::plan::{Endpoint, Plan};
 use super::{Error, Kind};
 
+/// The digits of a timestamp, in microseconds since the start of the run.
+pub(super) const TIMESTAMP_DIGITS: usize = 16;
+
 /// Whether a request is counted as a read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Effect {

@@ -4,16 +4,12 @@
 //! the archives, and `restore` reads them back.
 
 mod check;
-mod drill;
-mod init;
 mod keys;
 mod location;
 mod maintenance;
-mod retention;
 mod show;
 mod status;
 mod targets;
-mod verify;
 
 use super::Failure;
 use super::support::connect::Global;
@@ -33,11 +29,11 @@ pub(super) enum BackupCommand {
     Add(Box<targets::Add>),
     Set(targets::Set),
     Remove(targets::Remove),
-    Init(init::Init),
+    Init(targets::Init),
     List(show::List),
     Show(show::Show),
-    Verify(Box<verify::Verify>),
-    Drill(Box<drill::Drill>),
+    Verify(Box<check::Verify>),
+    Drill(Box<check::Drill>),
     Prune(Box<maintenance::Prune>),
     Copy(Box<maintenance::Copy>),
     #[command(subcommand)]

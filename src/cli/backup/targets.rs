@@ -1,15 +1,19 @@
 //! `backup add`, `set` and `remove`: backup targets that are stored in the cluster, in addition to those in
-//! configuration files.
+//! configuration files. `backup init` lets a target use a directory that has lost its repository.
 //!
 //! A secret that is given by mistake is rejected before it is stored. `--dry-run` changes nothing in the cluster.
 
 #![allow(rustdoc::broken_intra_doc_links, reason = "help texts write [[backup]] as it stands in a file")]
 
-use serde_json::{Map, Number, Value};
+use serde_json::{Map, Number, Value, json};
 
+use super::location::Location;
+use crate::backup::target::{folder_of, redacted};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
+use crate::cli::support::repository::StoreArgs;
 use crate::client::BackupChangeOptions;
+use crate::recovery::backup_directory::{FORCE_HINT, initialize};
 use crate::wire::{BackupChangeReply, StoreInfo};
 
 /// Tables whose values are always strings, even if they look like numbers or booleans.
@@ -205,6 +209,50 @@ fn print(global: &Global, changed: &BackupChangeReply) -> Result<(), Failure> {
             (false, false) => format!("removed the backup target {name}; its archive is kept"),
         })
     })
+}
+
+/// Let the nodes archive again to a directory that has lost its repository
+///
+/// The nodes write only to the directory that the cluster has archived to before, because an empty one may be a mount
+/// point without its disk. If the archive is lost, or was deleted or replaced by a copy on purpose, run this command on
+/// a machine where the disk is mounted. It deletes no object, and waits until a member archives there. If the target is
+/// suspended after a restore or recovery, it does not wait: run 'quorate backup set NAME' next.
+///
+/// It refuses while a member still archives to that target. The cluster must see the directory within five minutes. A
+/// new directory needs no such command, and neither does a bucket.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:\n  quorate backup init /srv/backup")]
+pub(in crate::cli) struct Init {
+    /// The directory, as an absolute path or a file:/// URL, or the name of a backup target of the running cluster
+    #[arg(value_name = "DIR|NAME")]
+    directory: String,
+    /// Do not ask the cluster; the members that see another directory at that path stop using it
+    #[arg(long)]
+    force: bool,
+}
+
+impl Init {
+    pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
+        let location = Location::resolve(global, &self.directory, &StoreArgs::default()).await?;
+        let Some(path) = folder_of(&location.url) else {
+            let advice =
+                if location.url.contains("://") { "a bucket needs no such command" } else { "begin it with /" };
+            let url = redacted(&location.url);
+            return Err(Failure::usage(format!("{url} is not the absolute path of a directory; {advice}")));
+        };
+        let repository = location.open()?;
+        let client = (!self.force).then(|| global.client()).transpose().map_err(|failure| failure.with(FORCE_HINT))?;
+        let suspended = initialize(&repository, &location.url, &path, client.as_ref()).await?;
+        let next_command = suspended.map(|name| format!("quorate backup set {name}"));
+        let advice = match &next_command {
+            Some(command) => format!("archiving is suspended, so resume it within five minutes:\n  {command}"),
+            None => "check 'quorate backup status'".to_owned(),
+        };
+        global.print(
+            &json!({ "url": repository.url(), "next_command": next_command }),
+            &format!("initialized {}; {advice}", path.display()),
+        )
+    }
 }
 
 #[cfg(test)]

@@ -2,9 +2,7 @@
 
 pub(super) mod alarms;
 pub(super) mod doctor;
-pub(super) mod events;
 pub(super) mod init;
-pub(super) mod leader;
 pub(super) mod level;
 pub(super) mod member;
 pub(super) mod quota;

@@ -5,6 +5,4 @@ pub(super) mod changes;
 pub(super) mod kv;
 pub(super) mod lease;
 pub(super) mod lock;
-pub(super) mod txn;
-pub(super) mod usage;
 pub(super) mod watch;

@@ -7,6 +7,4 @@ pub(super) mod restore;
 mod restore_prefix;
 mod safeguards;
 pub(super) mod snapshot;
-pub(super) mod snapshot_file;
 pub(super) mod undo;
-mod undo_scope;

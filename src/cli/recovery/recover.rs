@@ -3,35 +3,33 @@
 //! Without `--as-new-cluster` it only reports. With it, it reports first and asks for confirmation; declining changes
 //! nothing.
 
-mod arguments;
 mod report;
-mod warnings;
 
 use std::io::BufRead;
 use std::path::PathBuf;
 
-pub(super) use self::arguments::ArchiveArgs;
-use self::report::{consequences, fields, text};
-pub(in crate::cli) use self::report::{result, salvage_fields};
+use self::report::{consequences, fields, text, warning_fields, warning_lines};
 use super::next_steps;
 use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
+use crate::backup::target::Options;
 use crate::cli::Failure;
-use crate::cli::output::Format;
-use crate::cli::output::print_text;
+use crate::cli::output::{Format, print_text};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
 use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::fields::{Field, object};
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt;
-use crate::cli::support::repository::ClusterArg;
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::process::etcd::data::node_directory;
 use crate::process::etcd::restore::Frontend;
 use crate::recovery::configured::Peers;
 use crate::recovery::directory::{Inspection, Intent, Opened, Outcome, Request, Source};
-use crate::recovery::{Observer, OldWitness, Purpose};
+use crate::recovery::{self, ArchiveAccess, Observer, OldWitness, Purpose};
 use crate::types::ClusterId;
+
+pub(in crate::cli) use self::report::{result, salvage_fields};
 
 /// Recover from a permanent loss of quorum: bootstrap a new cluster from one node's data
 ///
@@ -209,12 +207,12 @@ impl Frontend for RecoverFrontend {
 /// The data that was found, what a recovery keeps and loses, and the warnings.
 fn describe(inspection: &Inspection<'_>) -> String {
     let found = text(&fields(inspection.survivor(), &inspection.archives));
-    found + &consequences(inspection) + &inspection.access.describe() + &warnings::text(&inspection.preflight)
+    found + &consequences(inspection) + &inspection.access.describe() + &warning_lines(&inspection.preflight)
 }
 
 fn json_fields(inspection: &Inspection<'_>) -> Vec<Field> {
     let found = fields(inspection.survivor(), &inspection.archives);
-    [found, access_fields(&inspection.access), warnings::fields(&inspection.preflight)].concat()
+    [found, access_fields(&inspection.access), warning_fields(&inspection.preflight)].concat()
 }
 
 /// Prints the result. Only JSON repeats the `report` on the old data.
@@ -262,6 +260,41 @@ fn confirmed(cluster: ClusterId, input: &mut impl BufRead) -> Result<(), Failure
         return Ok(());
     }
     Err(Failure::refused("that is not the cluster id; nothing was changed"))
+}
+
+#[derive(Debug, Default, clap::Args)]
+pub(in crate::cli) struct ArchiveArgs {
+    /// Also compare with this repository, and continue from it if it is newer; can be repeated
+    #[arg(long, value_name = "URL")]
+    archive: Vec<String>,
+    /// Do not continue from this backup target, and lose the writes that only it has; can be repeated
+    #[arg(long, value_name = "NAME")]
+    ignore_archive: Vec<String>,
+    #[command(flatten)]
+    keys: KeyArgs,
+    #[command(flatten)]
+    store: StoreArgs,
+}
+
+impl ArchiveArgs {
+    /// The flags of `restore`, which continues a snapshot file from no archive.
+    pub(in crate::cli) fn of(keys: KeyArgs, store: StoreArgs) -> Self {
+        Self { keys, store, ..Self::default() }
+    }
+
+    fn store_options(&self) -> Result<Options, Failure> {
+        Ok(recovery::check_options(self.store.options()?)?)
+    }
+
+    /// Reads the files with keys and credentials.
+    fn access(&self) -> Result<ArchiveAccess, Failure> {
+        Ok(ArchiveAccess {
+            given: self.archive.clone(),
+            ignored: self.ignore_archive.clone(),
+            identities: self.keys.identities()?,
+            options: self.store_options()?,
+        })
+    }
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use super::undo_scope::UndoScope;
+use super::undo::UndoScope;
 use crate::backup::mismatches::HashMismatches;
 use crate::backup::plan::{Plan, RestorePoint};
 use crate::cli::Failure;

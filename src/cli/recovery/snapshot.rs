@@ -8,14 +8,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
 
-use super::snapshot_file::{DownloadArgs, failure};
 use crate::cli::Failure;
+use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields::{self, Field};
 use crate::cli::support::interrupt::interruptible;
 use crate::cli::transfer::snapshot_to_etcd::ToEtcd;
-use crate::state::snapshot::{self, SnapshotMeta};
+use crate::client::SnapshotDownload;
+use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 
 /// Save, inspect, verify and convert snapshot files
 #[derive(Debug, clap::Subcommand)]
@@ -139,4 +140,55 @@ fn meta_fields(meta: &SnapshotMeta) -> Vec<Field> {
         ("state_hash", json!(format!("{:032x}", meta.hash))),
         ("created_at", json!(humantime::format_rfc3339_seconds(created).to_string())),
     ]
+}
+
+/// The options that let a command save older data than the operator expects.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(in crate::cli) struct DownloadArgs {
+    /// If no endpoint has a quorum, take the highest revision that can be reached. It may lack acknowledged writes
+    #[arg(long)]
+    allow_stale: bool,
+    /// Replace the file even if it holds a higher revision than the cluster's snapshot
+    #[arg(long)]
+    overwrite: bool,
+}
+
+impl DownloadArgs {
+    /// Refuses a snapshot that may be stale, or that is older than the `file` that it would replace.
+    pub(in crate::cli) fn check(self, download: &SnapshotDownload, file: Option<&Path>) -> Result<(), Failure> {
+        match download.staleness() {
+            Some(reason) if self.allow_stale => note(&format!("warning: {reason}")),
+            Some(reason) => {
+                return Err(Failure::unavailable(format!(
+                    "{reason}; nothing was saved. To save it anyway, give --allow-stale"
+                )));
+            }
+            None => {}
+        }
+        // Opening a pipe would block.
+        if let Some(file) = file.filter(|file| !self.overwrite && file.is_file())
+            && let Ok(existing) = snapshot::inspect(file)
+            && existing.revision > download.revision
+        {
+            return Err(Failure::refused(format!(
+                "{} holds revision {}, but the new snapshot has only revision {}; nothing was saved. To replace the \
+                 file anyway, give --overwrite",
+                file.display(),
+                existing.revision,
+                download.revision
+            )));
+        }
+        Ok(())
+    }
+}
+
+pub(in crate::cli) fn failure(file: &Path, error: &SnapshotError) -> Failure {
+    let line = format!("{}: {error}", file.display());
+    match error {
+        SnapshotError::Io { .. } => Failure::usage(format!("can't {error}")),
+        SnapshotError::Newer { .. } | SnapshotError::NewerSection { .. } => Failure::usage(line),
+        SnapshotError::NotASnapshot { .. } | SnapshotError::Cut { .. } | SnapshotError::Damaged { .. } => {
+            Failure::integrity(line)
+        }
+    }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Args as _;
 
 use crate::cli::Failure;
-use crate::cli::help::version;
+use crate::cli::help;
 use crate::cli::output::print_text;
 use crate::cli::recovery::recover::RecoverFrontend;
 use crate::cli::support::environment::{self, Variables};
@@ -61,7 +61,7 @@ impl Etcd {
             return print_text(&format!(
                 "etcd Version: {}\nQuorate Version: {}\n",
                 crate::etcd::VERSION,
-                version::of_this_program()
+                help::version()
             ));
         }
         let prints_config = arguments.prints_config;

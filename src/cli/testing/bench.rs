@@ -7,7 +7,7 @@ use std::io::IsTerminal as _;
 use indicatif::ProgressBar;
 
 use crate::cli::Failure;
-use crate::cli::help::version;
+use crate::cli::help;
 use crate::cli::output::Format;
 use crate::cli::support::connect::{Global, ensure_file_limit};
 use crate::cli::support::progress::time_bar;
@@ -130,7 +130,7 @@ impl Load {
         let report = report?;
         // A script may parse both streams as the JSON report.
         if report.operations > 0 && (global.output == Format::Text || std::io::stderr().is_terminal()) {
-            version::warn_if_unoptimized();
+            help::warn_if_unoptimized();
         }
         global.print_with(&report, |out| out.text(&text_of(&report)))?;
         if report.operations == 0 {

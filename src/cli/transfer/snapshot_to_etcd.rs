@@ -13,7 +13,7 @@ use crate::backup::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
-use crate::cli::recovery::snapshot_file::{DownloadArgs, failure};
+use crate::cli::recovery::snapshot::{DownloadArgs, failure};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;

@@ -2,25 +2,22 @@
 //!
 //! Lag is read from the leader, because only the leader knows it.
 
-mod copy_users;
 mod switch;
-mod whole_store;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use self::copy_users::CopyUsers;
-use self::switch::Switch;
+use self::switch::{CopyUsers, Switch};
 use super::export::Export;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{size, time};
-use crate::client::{Client, SyncAction};
+use crate::client::{Client, ListOptions, SyncAction};
 use crate::config::{BaseUrl, Name, Size, Span};
-use crate::migrate::compare::keep_differing;
-use crate::types::{Sink, WallTime};
+use crate::migrate::import::keep_differing;
+use crate::types::{KeyRange, Sink, WallTime};
 use crate::wire::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 
 /// How often a command that waits for a sync polls its status.
@@ -307,7 +304,7 @@ impl Add {
         };
         let client = global.client()?;
         if self.overwrite && !self.all_keys {
-            whole_store::check_overwrite(&client, &declaration).await?;
+            check_overwrite(&client, &declaration).await?;
         }
         let sync = client.declare_sync(&self.name, &declaration, self.overwrite, false, self.copy_users).await?.value;
         global.print(&sync, &format!("the sync {} is saved; 'quorate sync list' shows its progress", self.name))
@@ -480,6 +477,25 @@ fn row(sync: &SyncInfo) -> Vec<String> {
         current_lag(sync).unwrap_or_else(|| "-".to_owned()),
         verified,
     ]
+}
+
+/// Refuses a mirror of the whole store onto existing keys, unless a mirror writes all of them already. The prefix may
+/// be an unset variable.
+async fn check_overwrite(client: &Client, declaration: &SyncDeclaration) -> Result<(), Failure> {
+    let writes_all =
+        |sink: &Option<String>, data: &[SyncPart]| sink.is_none() && data.iter().any(|part| part.into.is_empty());
+    if !writes_all(&declaration.sink, &declaration.data) {
+        return Ok(());
+    }
+    let options = ListOptions { page_records: Some(1), keys_only: true, ..ListOptions::default() };
+    let count = client.list_page(&KeyRange::all(), None, options).await?.value.count;
+    if count == 0 || client.syncs().await?.value.syncs.iter().any(|sync| writes_all(&sync.sink, &sync.data)) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "a prefix in --data is empty, so the mirror would replace all {count} keys of this cluster; nothing was \
+         changed. To replace them, give --all-keys"
+    )))
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ mod directory;
 mod restored;
 mod running;
 mod snapshot;
-mod spool;
 mod users;
 mod wal;
 

@@ -4,15 +4,16 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::io::{BufWriter, Write as _};
-use std::path::Path;
+use std::io::{self, BufWriter, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use prost::Message as _;
 
 use super::directory::member_findings;
-use super::spool::Spool;
 use super::users::EtcdAuth;
 use super::{Metadata, Migrated, Migration};
 use crate::clock;
@@ -40,7 +41,7 @@ const LAST_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of leases that are read concurrently.
 const LEASES_AT_ONCE: usize = 64;
 
-/// etcd's snapshot is written to a temporary file in parts of this size.
+/// Temporary files are written in parts of this size.
 const BUFFER_BYTES: usize = 1024 * 1024;
 
 const WITHOUT_USERS: &str = "reading users needs the role root; use --without-users to migrate without them";
@@ -284,4 +285,54 @@ async fn download(connection: &Connection, path: &Path) -> Result<(DataFile, u64
             connection.within(RESPONSE_TIMEOUT, parts.message()).await?.map_err(|status| connection.error(&status))?;
     }
     Ok((file.into_inner().map_err(|error| failed(error.into_error()))?, len))
+}
+
+/// Sorts changes by revision in a temporary file. etcd lists keys in key order, and a state is built in revision order.
+///
+/// Only the position of each change is kept in memory. No file is created while the changes fit in the buffer.
+pub(super) struct Spool {
+    path: PathBuf,
+    file: Option<DataFile>,
+    /// The length of the file. `buffer` has the bytes that follow.
+    written: u64,
+    buffer: Vec<u8>,
+    /// The revision, offset and length of each change.
+    index: Vec<(i64, u64, usize)>,
+}
+
+impl Spool {
+    pub(super) fn new(path: PathBuf) -> Self {
+        Self { path, file: None, written: 0, buffer: Vec::new(), index: Vec::new() }
+    }
+
+    pub(super) fn push(&mut self, event: &Event) -> io::Result<()> {
+        let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        self.index.push((revision, self.written + self.buffer.len() as u64, event.encoded_len()));
+        event.encode(&mut self.buffer)?;
+        if self.buffer.len() >= BUFFER_BYTES {
+            let file = self.file.take().map_or_else(|| DataFile::create(&self.path), Ok)?;
+            self.file.insert(file).write_all_at(&self.buffer, self.written)?;
+            self.written += self.buffer.len() as u64;
+            self.buffer.clear();
+        }
+        Ok(())
+    }
+
+    /// Removes all changes, and returns them by revision. Changes of one revision keep their order.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = io::Result<Event>> + use<> {
+        let Self { file, written, buffer, mut index, .. } = std::mem::replace(self, Self::new(self.path.clone()));
+        index.sort_unstable();
+        if file.is_some() {
+            // Unlink the open file, so that closing it frees the space. If that fails, it is removed with its folder.
+            let _ = std::fs::remove_file(&self.path);
+        }
+        index.into_iter().map(move |(_, offset, len)| {
+            let Some(file) = file.as_ref().filter(|_| offset < written) else {
+                return Ok(Event::decode(&buffer[(offset - written) as usize..][..len])?);
+            };
+            let mut bytes = vec![0; len];
+            file.read_exact_at(&mut bytes, offset)?;
+            Ok(Event::decode(&bytes[..])?)
+        })
+    }
 }

@@ -3,20 +3,15 @@
 //! Data that a format can hold is read back as the same bytes. Data that it can't hold is reported and skipped, never
 //! altered. Parsing takes linear time, and continues after an error where it can, so that one run reports all errors.
 
-mod detect;
 mod documents;
 mod env;
 mod json;
-mod key_paths;
 mod names;
-mod profile_expression;
 mod profiles;
 mod properties;
 pub(super) mod read;
-mod rows;
 pub(crate) mod settings;
 mod table;
-mod toml_tree;
 mod tree;
 pub(crate) mod write;
 mod yaml;
@@ -25,10 +20,10 @@ mod yaml_repair;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-pub(crate) use detect::{format_of_name, is_gzip_name};
 use encoding_rs::Encoding;
 pub(super) use names::warn_of_suspect_file_names;
 pub(crate) use profiles::Selection;
+pub(crate) use read::{format_of_name, is_gzip_name};
 pub(crate) use table::{Header, TableOptions};
 
 /// A file format.

@@ -1,10 +1,12 @@
 //! Selects among the documents of a settings file: by number, or by profile as Spring Boot does.
 //!
+//! A document's profile expression is like `prod & (eu | !cloud)`, and a comma separates alternatives.
 //! A file with one document is always read whole, because an export can have any key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Pair, Parsed, excerpt, first_few, profile_expression};
+use super::tree::DEPTH_MAX;
+use super::{Pair, Parsed, excerpt, first_few};
 
 // The settings that make a document conditional, as `canonical` spells them.
 const ON_PROFILE: &str = "spring.config.activate.onprofile";
@@ -91,7 +93,7 @@ impl Document {
     fn is_active(&self, active: &BTreeSet<String>) -> Result<bool, String> {
         CONDITIONS.iter().try_fold(true, |all, name| {
             let Some(expression) = text(&self.settings, name) else { return Ok(all) };
-            let matches = profile_expression::matches(&expression, active).ok_or_else(|| {
+            let matches = matches(&expression, active).ok_or_else(|| {
                 format!(
                     "the document at line {} has the invalid profile expression '{}'; write it like 'a & (b | !c)'",
                     self.line,
@@ -163,7 +165,7 @@ fn active_profiles(documents: &[Document], given: &[String]) -> Result<BTreeSet<
     let group = |name: &str| listed_profiles(&general, &format!("group.{name}"));
     let mut known = BTreeSet::from(["default".to_owned()]);
     for condition in documents.iter().filter_map(Document::condition) {
-        known.extend(profile_expression::names(&condition).map(str::to_owned));
+        known.extend(names(&condition).map(str::to_owned));
     }
     if let Some(unknown) = given.iter().find(|name| !known.contains(*name) && group(name).is_empty()) {
         let unknown = excerpt(unknown);
@@ -236,5 +238,47 @@ pub(super) fn warn_of_condition(selection: &Selection, parsed: &mut Parsed) {
             pair.line,
             excerpt(&pair.value)
         ));
+    }
+}
+
+const OPERATORS: [char; 6] = ['!', '&', '|', '(', ')', ','];
+
+/// The profiles that an expression names.
+pub(super) fn names(expression: &str) -> impl Iterator<Item = &str> {
+    expression.split(OPERATORS).map(str::trim).filter(|name| !name.is_empty())
+}
+
+/// Whether the active profiles match. `None` if the expression is malformed.
+pub(super) fn matches(expression: &str, active: &BTreeSet<String>) -> Option<bool> {
+    expression.split(',').filter(|part| !part.trim().is_empty()).try_fold(false, |any, part| {
+        let (result, rest) = chain(part, active, 0)?;
+        rest.is_empty().then_some(any || result)
+    })
+}
+
+/// Evaluates operands that one operator joins, and returns the rest. Spring needs parentheses to mix `&` and `|`.
+fn chain<'a>(text: &'a str, active: &BTreeSet<String>, depth: usize) -> Option<(bool, &'a str)> {
+    let (mut result, mut rest) = operand(text, active, depth)?;
+    let operator = if rest.starts_with('&') { '&' } else { '|' };
+    while let Some(after) = rest.strip_prefix(operator) {
+        let (next, after) = operand(after.trim_start_matches(operator), active, depth)?;
+        result = if operator == '&' { result && next } else { result || next };
+        rest = after;
+    }
+    Some((result, rest))
+}
+
+fn operand<'a>(text: &'a str, active: &BTreeSet<String>, depth: usize) -> Option<(bool, &'a str)> {
+    let text = text.trim_start();
+    if depth > DEPTH_MAX {
+        None
+    } else if let Some(negated) = text.strip_prefix('!') {
+        operand(negated, active, depth + 1).map(|(result, rest)| (!result, rest))
+    } else if let Some(inner) = text.strip_prefix('(') {
+        let (result, rest) = chain(inner, active, depth + 1)?;
+        Some((result, rest.strip_prefix(')')?.trim_start()))
+    } else {
+        let (name, rest) = text.split_at(text.find(OPERATORS).unwrap_or(text.len()));
+        (!name.is_empty()).then(|| (active.contains(name.trim_end()), rest))
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 
-use super::detect::detect_format;
+use super::read::detect_format;
 use super::write::{WriteError, Writer};
 use super::*;
 
@@ -101,7 +101,7 @@ proptest! {
         let mut writer = csv::WriterBuilder::new().flexible(true).delimiter(separator).terminator(end).from_writer(Vec::new());
         table.iter().for_each(|row| writer.write_record(row).unwrap());
         let text = String::from_utf8(writer.into_inner().unwrap()).unwrap();
-        let rows: Vec<_> = rows::Rows::new(&text, separator.into()).map(|row| row.unwrap().cells).collect();
+        let rows: Vec<_> = table::Rows::new(&text, separator.into()).map(|row| row.unwrap().cells).collect();
         prop_assert_eq!(rows, table);
     }
 }

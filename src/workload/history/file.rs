@@ -10,8 +10,8 @@ use std::io::{self, BufRead, Write};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::Operation;
 use super::action::Action;
-use super::operation::Operation;
 
 /// The name of the format in a file's header.
 pub const FORMAT: &str = "quorate-history";

@@ -4,10 +4,13 @@
 //! new operation.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::{Either, join_all, select};
+use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
@@ -18,9 +21,8 @@ use super::exchange::{self, refused, unknown};
 use super::generator::ActionGenerator;
 use super::watch_checker::RevisionDigest;
 use super::{LastAcknowledged, RecordingContext, RecordingProtocol};
-use crate::workload::connection::{Connection, ExchangeError};
-use crate::workload::grpc;
-use crate::workload::history::{Action, List, Nanos, Operation, Outcome, Response};
+use crate::workload::connection::{self, Connection, ExchangeError};
+use crate::workload::history::{Action, Get, List, Nanos, Operation, Outcome, Response};
 use crate::{clock, etcd_proto};
 
 /// How long after its deadline a client still waits for a response.
@@ -205,7 +207,7 @@ impl Client {
     ) -> (Outcome, Option<NextPage>) {
         let mut client = match self.channels.remove(&node) {
             Some(client) => client,
-            None => match timeout(CONNECT_TIMEOUT, grpc::connect(&self.shared.endpoint(node))).await {
+            None => match timeout(CONNECT_TIMEOUT, connection::connect_grpc(&self.shared.endpoint(node))).await {
                 Ok(Ok(client)) => client,
                 Ok(Err(_)) => return (refused("connect_failed"), None),
                 Err(_) => return (refused("connect_timeout"), None),
@@ -217,7 +219,7 @@ impl Client {
         }
         // Half of the requests fail at once without a leader, as those of Kubernetes do.
         if self.random.random() {
-            grpc::require_leader(&mut client);
+            connection::require_leader(&mut client);
         } else {
             client.metadata.remove("hasleader");
         }
@@ -300,5 +302,54 @@ impl RecordingContext {
     pub(super) fn elapsed(&self) -> Nanos {
         let elapsed = clock::now() - self.origin;
         u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+/// The number of reading clients per node.
+const READERS: usize = 4;
+
+/// The consecutive failures after which a reader stops, provided that all keys have been read elsewhere.
+const FAILURES_MAX: u32 = 10;
+
+/// The final phase: reads every key linearizably at every responsive node. Returns how many could not be read.
+pub(super) async fn read_all_keys(
+    shared: &Arc<RecordingContext>,
+    first_client: u32,
+    cut_short: impl Future<Output = ()>,
+) -> u64 {
+    let keys = shared.keys.used();
+    shared.counters.lock().keys(keys.len());
+    let nodes = shared.nodes();
+    // The keys that any node has returned.
+    let is_read = Mutex::new(vec![false; keys.len()]);
+    let readers = (0..nodes * READERS).map(|reader| {
+        let client = Client::new(shared.clone(), first_client.saturating_add(reader as u32), reader / READERS);
+        read_share(client, reader / READERS, reader % READERS, &keys, &is_read)
+    });
+    let reading = timeout(shared.config.final_timeout, join_all(readers));
+    if let Either::Right(_) = select(pin!(reading), pin!(cut_short)).await {
+        tracing::warn!("the final reads were interrupted");
+    }
+    is_read.lock().iter().filter(|is_read| !**is_read).count() as u64
+}
+
+/// Reads this reader's share of the keys at one node. Gives up on a dead node once other nodes have returned them.
+async fn read_share(mut client: Client, node: usize, first: usize, keys: &[String], is_read: &Mutex<Vec<bool>>) {
+    let mut failures = 0;
+    for index in (first..keys.len()).step_by(READERS) {
+        loop {
+            let action = Action::Get(Get { key: keys[index].clone(), ..Get::default() });
+            let Some(ended) = client.perform(action, None, node).await else { return };
+            if matches!(ended.outcome, Outcome::Done(_)) {
+                is_read.lock()[index] = true;
+                failures = 0;
+                break;
+            }
+            failures += 1;
+            if failures >= FAILURES_MAX && !is_read.lock().contains(&false) {
+                return;
+            }
+            client.back_off_if_failed().await;
+        }
     }
 }

@@ -8,38 +8,34 @@
 //! here ([`WatchReport`]). Faults must be injected externally.
 
 mod client;
-mod counters;
 mod etcd_exchange;
 mod exchange;
-mod final_reads;
 mod generator;
-mod keys;
 mod watch_checker;
 mod watch_churn;
 mod watchers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
+use serde::Serialize;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-pub use counters::Summary;
-pub use watchers::WatchReport;
-
-use super::Credentials;
-use super::Error;
-use super::history::{FORMAT, Header, Nanos, Operation, VERSION};
+use super::history::{Action, FORMAT, Header, MALFORMED_ANSWER, Nanos, Operation, Outcome, VERSION};
 use super::plan::{self, Endpoint, check_clients, check_range};
+use super::{Credentials, Error};
 use crate::clock::{self, Instant};
 use crate::types::limits::KEY_BYTES_MAX;
 use client::Client;
-use counters::Counters;
-use keys::KeySpace;
+use generator::KeySpace;
 use watchers::Watchers;
+
+pub use watchers::WatchReport;
 
 /// The most keys that a recording uses at a time.
 pub const RECORDED_KEYS_MAX: u64 = 100_000;
@@ -284,7 +280,7 @@ impl Recording {
         while self.clients.join_next().await.is_some() {}
         self.shared.counters.lock().load_ended(clock::now());
         let cut_short = cut_short.shared();
-        let unread = final_reads::read_all(&self.shared, self.next_client, cut_short.clone()).await;
+        let unread = client::read_all_keys(&self.shared, self.next_client, cut_short.clone()).await;
         let report = self.watchers.finish(&self.shared, cut_short).await;
         let mut summary = self.summary();
         summary.keys_without_final_read = unread;
@@ -299,4 +295,99 @@ fn check(config: &RecordingConfig) -> Result<(), Error> {
     let deadline = u64::try_from(config.deadline.as_millis()).unwrap_or(u64::MAX);
     check_range("the deadline in milliseconds", deadline, 1, DEADLINE_MAX.as_millis() as u64)?;
     check_range("the length of the prefix of keys in bytes", config.key_prefix.len() as u64, 0, PREFIX_BYTES_MAX as u64)
+}
+
+/// The most distinct error codes that are counted.
+const CODES_MAX: usize = 64;
+
+/// The totals of a recording.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub struct Summary {
+    /// Operations that have ended.
+    pub operations: u64,
+    /// Operations that completed with a response.
+    pub done: u64,
+    /// Operations that were certainly not applied.
+    pub refused: u64,
+    /// Operations with unknown outcome.
+    pub unknown: u64,
+    /// Malformed responses. Each is a bug in the store.
+    pub malformed: u64,
+    /// Keys that may have been used.
+    pub keys: u64,
+    /// Keys that no node returned in the final reads.
+    pub keys_without_final_read: u64,
+    /// The duration, without the final reads.
+    pub elapsed_seconds: f64,
+    /// The longest time without an acknowledged write, in milliseconds.
+    pub longest_gap_ms: u64,
+    /// The number of operations of each kind.
+    pub by_kind: BTreeMap<&'static str, u64>,
+    /// The number of failed operations, by error code or connection failure.
+    pub by_code: BTreeMap<String, u64>,
+}
+
+/// The counters of a running recording.
+#[derive(Debug)]
+struct Counters {
+    counts: Summary,
+    started: Instant,
+    ended: Option<Instant>,
+    /// When the last write was acknowledged.
+    acknowledged: Instant,
+    longest_gap: Duration,
+}
+
+impl Counters {
+    fn new(now: Instant) -> Self {
+        Self { counts: Summary::default(), started: now, ended: None, acknowledged: now, longest_gap: Duration::ZERO }
+    }
+
+    fn count(&mut self, action: &Action, outcome: &Outcome) {
+        let counts = &mut self.counts;
+        counts.operations += 1;
+        *counts.by_kind.entry(action.kind()).or_default() += 1;
+        let cause = match outcome {
+            Outcome::Done(_) => {
+                counts.done += 1;
+                return;
+            }
+            Outcome::Refused(cause) => {
+                counts.refused += 1;
+                cause
+            }
+            Outcome::Unknown(cause) => {
+                counts.unknown += 1;
+                counts.malformed += u64::from(cause.code == MALFORMED_ANSWER);
+                cause
+            }
+        };
+        let known = counts.by_code.contains_key(&cause.code) || counts.by_code.len() < CODES_MAX;
+        *counts.by_code.entry(if known { cause.code.clone() } else { "other".to_owned() }).or_default() += 1;
+    }
+
+    fn keys(&mut self, keys: usize) {
+        self.counts.keys = keys as u64;
+    }
+
+    fn acknowledged(&mut self, at: Instant) {
+        self.longest_gap = self.longest_gap.max(at.saturating_duration_since(self.acknowledged));
+        self.acknowledged = at;
+    }
+
+    /// Marks the end of all writes.
+    fn load_ended(&mut self, at: Instant) {
+        self.acknowledged(at);
+        self.ended = Some(at);
+    }
+
+    fn summary(&self, now: Instant) -> Summary {
+        let elapsed = self.ended.unwrap_or(now).saturating_duration_since(self.started);
+        let silent = self.ended.map_or_else(|| now.saturating_duration_since(self.acknowledged), |_| Duration::ZERO);
+        Summary {
+            elapsed_seconds: (elapsed.as_secs_f64() * 1000.0).round() / 1000.0,
+            longest_gap_ms: u64::try_from(self.longest_gap.max(silent).as_millis()).unwrap_or(u64::MAX),
+            ..self.counts.clone()
+        }
+    }
 }

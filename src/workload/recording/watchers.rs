@@ -33,7 +33,7 @@ use crate::etcd_proto::etcdserverpb::{
 };
 use crate::etcd_proto::mvccpb::event::EventType;
 use crate::etcd_proto::mvccpb::{Event, KeyValue};
-use crate::workload::grpc;
+use crate::workload::connection;
 use crate::workload::history::{Action, Consistency, Get, GetResponse, MALFORMED_ANSWER, Operation, Outcome, Response};
 
 /// How long a watcher stays at one node.
@@ -197,8 +197,8 @@ impl Watcher {
     }
 
     async fn watch_at_node(&mut self, stop: &watch::Receiver<Stop>) -> Result<(), Status> {
-        let mut client = within(CONNECT_TIMEOUT, grpc::connect(&self.shared.endpoint(self.node))).await?;
-        grpc::require_leader(&mut client);
+        let mut client = within(CONNECT_TIMEOUT, connection::connect_grpc(&self.shared.endpoint(self.node))).await?;
+        connection::require_leader(&mut client);
         if self.needs_listing {
             self.list(&client).await?;
         }

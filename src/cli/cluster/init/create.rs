@@ -8,11 +8,11 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use super::cluster::{Cluster, Member};
+use super::cluster::{KeyKind, Link, State};
 use super::document::Document;
 use super::files::{self, CA, CA_KEY, CREDENTIALS, NewFolders, OPERATOR, SYNC_FILES, usage};
 use super::folders::{self, Changes, Renewal};
 use super::node::{self, Node};
-use super::state::{KeyKind, Link, State};
 use super::stores::{self, Witness};
 use crate::backup::seal::Identities;
 use crate::cli::access::tls::CA_DAYS;

@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use toml::Table;
 
+use super::cluster::KeyKind;
 use super::cluster::{Cluster, MARKER, Member, ORIGINS};
 use super::files::{self, CA, CERTIFICATE, CONFIG, DATA_KEY, KEY, NewFolders, SYNC_FILES, usage};
-use super::state::KeyKind;
 use super::stores;
 use crate::cli::Failure;
 use crate::cli::access::tls::CERTIFICATE_DAYS;

@@ -12,7 +12,6 @@ mod node;
 mod probe;
 mod remote;
 mod rotation;
-mod state;
 mod steps;
 mod stores;
 #[cfg(test)]
@@ -29,13 +28,13 @@ use self::folders::{Changes, Renewal};
 use self::node::Node;
 use self::probe::Turn;
 use self::remote::Survey;
-use self::state::KeyKind;
 use self::steps::Steps;
 use self::stores::Witness;
 use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::cli::{Failure, client_command, context};
 use crate::config::{Name, Span};
+use cluster::KeyKind;
 
 /// The options that change an existing cluster's folders, and can be combined.
 const UPDATES: [&str; 5] = ["update", "renew", "set", "unset", "unlink"];

@@ -4,9 +4,9 @@ use futures::future::join_all;
 use tokio::net::TcpStream;
 
 use super::cluster::Cluster;
+use super::cluster::KeyKind;
 use super::files::{self, CA, CERTIFICATE, MIRROR_TOKEN, MIRROR_USER, SYNC_FILES, usage};
 use super::node::Node;
-use super::state::KeyKind;
 use super::{folders, rotation};
 use crate::cli::support::connect::Global;
 use crate::cli::support::connection::Connection;

@@ -12,9 +12,9 @@
 use toml::Value;
 
 use super::cluster::Cluster;
+use super::cluster::{KeyKind, Rotation};
 use super::files::{self, BACKUP_KEY, CA, CA_KEY, usage};
 use super::folders::{self, Changes, Renewal};
-use super::state::{KeyKind, Rotation};
 use crate::backup::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::access::tls::CA_DAYS;

@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use super::cluster::Cluster;
+use super::cluster::{KeyKind, Rotation};
 use super::files::{self, BACKUP_KEY, CA, CREDENTIALS, MIRROR_CA, MIRROR_IDENTITY, MIRROR_TOKEN};
 use super::folders::RETIRED_KEYS;
 use super::node::Node;
-use super::state::{KeyKind, Rotation};
 use super::stores::Witness;
 use crate::backup::target;
 use crate::types::escape::quoted;

@@ -7,12 +7,12 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::cluster::Cluster;
+use super::cluster::KeyKind;
 use super::create::NewCluster;
 use super::files::{self, CA, CERTIFICATE, CONFIG, DATA_KEY, KEY};
 use super::folders::{self, Changes, Renewal};
 use super::node::Node;
 use super::rotation;
-use super::state::KeyKind;
 use super::steps::Steps;
 use super::stores::Witness;
 use crate::cli::Failure;

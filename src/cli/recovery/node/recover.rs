@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use serde_json::json;
 
-use super::config::ConfigArg;
+use super::ConfigArg;
 use super::report::{self, Report};
 use crate::backup::plan::RestorePoint;
 use crate::backup::seal::Identities;

@@ -1,4 +1,4 @@
-//! The report of `recover`: the data that was found, the source that is taken, and what is kept and lost.
+//! The report of `recover`: the data that was found, the source that is taken, what is kept and lost, and the warnings.
 
 use serde_json::{Value, json};
 
@@ -7,7 +7,7 @@ use crate::cli::support::fields::{self, Field, size, time};
 use crate::node::{NewCluster, Survivor};
 use crate::raft::{SalvageReport, Survey};
 use crate::recovery::directory::Inspection;
-use crate::recovery::{Archive, Archives, Error, NewestArchive};
+use crate::recovery::{Archive, Archives, Error, NewestArchive, Preflight, RespondingMember};
 use crate::types::{LogPosition, Member, NodeId};
 
 /// The report on the surviving data, from which the operator chooses a node.
@@ -237,4 +237,49 @@ fn archive_json(archives: &Archives<'_>, archive: &Archive) -> Value {
         "last_log": archive.comparison.as_ref().ok().and_then(|found| found.last).map(|last| last.to_string()),
         "error": archive.comparison.as_ref().err().map(|error| &error.reason).or(data_error.as_ref()),
     })
+}
+
+fn responding_json(member: &RespondingMember) -> Value {
+    json!({ "name": member.name, "peer_addr": member.peer_addr, "confirmed": member.is_confirmed })
+}
+
+fn responding_text(member: &RespondingMember) -> String {
+    let doubt = if member.is_confirmed { "" } else { ", cluster id unknown" };
+    format!("{} ({}{doubt})", member.name, member.peer_addr)
+}
+
+/// The warning about old members; `None` if none responds.
+fn member_warning(preflight: &Preflight) -> Option<String> {
+    let members: Vec<String> = preflight.responding.iter().map(responding_text).collect();
+    let advice = match preflight.is_copy {
+        true => "The result is only a copy: it does not replace their cluster.",
+        false => "Stop them, and let them join the new cluster afterwards.",
+    };
+    (!members.is_empty())
+        .then(|| format!("The addresses of old members still respond: {}. {advice}", members.join(", ")))
+}
+
+fn warnings(preflight: &Preflight) -> Vec<String> {
+    let fork = preflight.disputed_entry.map(|entry| {
+        format!(
+            "The members have two histories, so do not choose by last_log. This node has entry {entry}, which its \
+                 last leader lacks. A recovery keeps the writes of one history; copy the other's data directory first."
+        )
+    });
+    let refusal = preflight.refusal.as_ref().map(|error| format!("A recovery would be refused: {}.", error.masked()));
+    [preflight.archive_warning.map(str::to_owned), member_warning(preflight), fork, refusal]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// The lines for the text report.
+pub(super) fn warning_lines(preflight: &Preflight) -> String {
+    warnings(preflight).iter().fold(String::new(), |text, warning| text + "Warning: " + warning + "\n")
+}
+
+/// The fields for the JSON report.
+pub(super) fn warning_fields(preflight: &Preflight) -> Vec<Field> {
+    let responding: Value = preflight.responding.iter().map(responding_json).collect();
+    vec![("responding_members", responding), ("warnings", json!(warnings(preflight)))]
 }

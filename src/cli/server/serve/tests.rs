@@ -7,6 +7,7 @@ use std::path::Path;
 use clap::{Arg, Args as _, Command};
 
 use super::Serve;
+use super::*;
 use crate::config::{NodeSettings, ResolvedConfig};
 use crate::node::AdvertisedLocation;
 use crate::test_support::pages;
@@ -103,4 +104,15 @@ fn the_documented_defaults_are_the_real_ones() {
         }
     }
     assert!(compared > 10, "{compared}");
+}
+
+#[test]
+fn the_banner_names_every_node_the_console_and_three_commands() {
+    let nodes = ResolvedConfig::dev(2, Path::new("d"), 7480, None).unwrap();
+    let expected = "n1  http://127.0.0.1:7480  d/n1\nn2  http://127.0.0.1:7482  d/n2\n\n\
+                    Console: http://127.0.0.1:7480/console\n\nTry it:\n  \
+                    curl -X PUT --data hello http://127.0.0.1:7480/v1/kv/greeting\n  \
+                    curl http://127.0.0.1:7482/v1/kv/greeting\n  curl http://127.0.0.1:7480/v1/cluster\n\n\
+                    Ctrl-C stops the cluster; its data stays in d\n";
+    assert_eq!(banner(&nodes, Path::new("d")), expected);
 }

@@ -8,7 +8,7 @@ use super::super::{Action, Operation, Response};
 use super::index::Index;
 use super::step::{Change, Observation, ObservedRecord, Position, RevisionBound, State, Step, Version, compared};
 use super::steps::KeySteps;
-use super::violation::{Violation, ViolationKind};
+use super::{Violation, ViolationKind};
 
 /// The states of a key, each with the position from which it holds.
 pub(super) type Versions<'a> = Vec<(Position, State<'a>)>;

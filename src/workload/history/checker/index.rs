@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::super::{Action, DeleteResponse, Operation, Outcome, Put, Response, Txn, TxnOp, TxnResponse, TxnResult};
 use super::step::{ObservedRecord, Position, change_at, state_at};
-use super::violation::{Violation, ViolationKind};
+use super::{Violation, ViolationKind};
 
 /// What the responses show about one operation.
 #[derive(Debug, Clone, Copy, Default)]

@@ -4,11 +4,11 @@
 //! the position at its send time; for a bounded read, the staleness bound is subtracted from that time. Equal times
 //! count as concurrent. The check is exact for operations with a known position, and takes O(n log n).
 
-use super::super::operation::seconds;
 use super::super::{Action, Consistency, List, Nanos, Operation, Outcome, Response};
 use super::index::{Index, keys_of};
 use super::step::{Position, change_at, state_at};
-use super::violation::{Violation, ViolationKind};
+use super::{Violation, ViolationKind};
+use crate::workload::history::seconds;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 

@@ -9,7 +9,7 @@ use super::super::{Action, List, ListResponse, Operation, Response};
 use super::index::Index;
 use super::step::Observation;
 use super::steps::{KeySteps, empty_step};
-use super::violation::{Violation, ViolationKind};
+use super::{Violation, ViolationKind};
 
 /// The most pages of one listing.
 const PAGES_MAX: usize = 1_000;

@@ -63,7 +63,7 @@ fn the_file_activates_profiles_unless_the_user_does() {
 
 #[test]
 fn profile_expressions_are_evaluated_as_in_spring() {
-    let matches = |expression: &str| profile_expression::matches(expression, &["a".into(), "b".into()].into());
+    let matches = |expression: &str| profiles::matches(expression, &["a".into(), "b".into()].into());
     assert_eq!(["a", "!c", "c, b", "a & (c | b)", "!(a & c)"].map(matches), [Some(true); 5]);
     assert_eq!(["c", "!a", "a & b & c"].map(matches), [Some(false); 3]);
     assert_eq!(["a & b | c", "(a", "a &", &"(".repeat(100_000)].map(matches), [None; 4]);

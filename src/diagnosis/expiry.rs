@@ -20,13 +20,12 @@ pub(crate) struct CertificateExpiry {
 
 impl CertificateExpiry {
     pub(super) fn from_metrics(metrics: &str) -> Self {
-        let time = |series: &str| {
-            let seconds = metrics.lines().find_map(|line| line.strip_prefix(series)?.trim().parse::<u64>().ok())?;
+        let of = |link: &str| {
+            let series = format!("quorate_certificate_chain_expires_timestamp_seconds{{link=\"{link}\"}} ");
+            let seconds = metrics.lines().find_map(|line| line.strip_prefix(&series)?.trim().parse::<u64>().ok())?;
             (seconds < NEVER_SECONDS).then(|| WallTime::new(seconds * 1_000))
         };
-        let of = |link: &str| time(&format!("quorate_certificate_chain_expires_timestamp_seconds{{link=\"{link}\"}} "));
-        // An earlier release reports only the earliest time of the whole chain.
-        Self { node: of("node").or_else(|| time("quorate_certificate_expires_timestamp_seconds ")), ca: of("ca") }
+        Self { node: of("node"), ca: of("ca") }
     }
 }
 
@@ -35,16 +34,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expiries_are_read_from_the_metrics_of_this_and_earlier_releases() {
+    fn expiries_are_read_from_the_metrics() {
         let read = |metrics: &str| {
             let CertificateExpiry { node, ca } = CertificateExpiry::from_metrics(metrics);
             [node, ca].map(|time| time.map(WallTime::get))
         };
-        let earliest = "quorate_certificate_expires_timestamp_seconds 5\n";
         let links = "quorate_certificate_chain_expires_timestamp_seconds{link=\"ca\"} 5\n\
                      quorate_certificate_chain_expires_timestamp_seconds{link=\"node\"} 7\n";
-        assert_eq!(read(&format!("{earliest}{links}")), [Some(7_000), Some(5_000)]);
-        assert_eq!(read(earliest), [Some(5_000), None]);
-        assert_eq!(read("quorate_certificate_expires_timestamp_seconds 253402300799\n"), [None, None]);
+        assert_eq!(read(links), [Some(7_000), Some(5_000)]);
+        assert_eq!(read(&links.replace(" 7", " 253402300799")), [None, Some(5_000)]);
     }
 }

@@ -1,10 +1,9 @@
 //! The versions of nodes, as `status` and `doctor` show them.
 //!
-//! The first two releases both report 0.1.0. Only their newest format level distinguishes them, so it is always shown.
+//! The newest format level is always shown, because it decides which builds can run together.
 
 use std::collections::BTreeMap;
 
-use crate::state::Level;
 use crate::types::build;
 use crate::wire::StatusReply;
 
@@ -19,9 +18,7 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn of(status: &StatusReply) -> Self {
-        // The first release reports no format level.
-        let newest = status.format.as_ref().map_or(Level::FIRST.get(), |format| format.newest);
-        Self { version: status.version.clone(), newest_level: Some(newest) }
+        Self { version: status.version.clone(), newest_level: status.format.as_ref().map(|format| format.newest) }
     }
 }
 

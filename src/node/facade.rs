@@ -7,20 +7,14 @@ mod syncs;
 mod trends;
 mod verify;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-
 use super::alarms::Alarm;
-use super::auth::admin_recovery::AdminRecovery;
 use super::changes::{WatchSet, WatchSpec, Watcher};
 use super::cluster::format_level::FormatLevels;
 use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
-use super::cluster::probes::PeerLatency;
 use super::datadir::advertised::AdvertisedLocation;
-use super::kv::compaction::History;
 use super::kv::leases::{LeaseManager, LeaseTime};
 use super::lifecycle::config::NodeConfig;
 use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
@@ -28,10 +22,8 @@ use super::request::{ReadError, ReadOptions, ReadView, WriteError};
 use super::status::{ClusterStatus, SnapshotFile};
 use super::{Node, kv};
 use crate::clock::{self, Instant};
-use crate::latest_value;
 use crate::raft::{Fatal, Roster, WitnessStatus};
-use crate::state::command::ChangeOrder;
-use crate::state::{Level, Principal, Quota, Quotas, RequestId, StateReader, Txn, TxnReply, UserChange, Users};
+use crate::state::{Level, Quotas};
 use crate::transport::PeerHandler;
 use crate::types::{LeaseId, Member, NodeId, Revision};
 
@@ -67,12 +59,6 @@ impl Node {
     #[must_use]
     pub fn local_alarms(&self) -> Vec<Alarm> {
         self.0.alarms.all()
-    }
-
-    /// The smoothed latency of an fsync of the log; `None` before the first.
-    #[must_use]
-    pub fn fsync_latency(&self) -> Option<Duration> {
-        self.0.prober.fsync_latency()
     }
 
     /// How full the buffer of applied changes that wait for the disk is. Writes pause at 100. It is 0 during startup.
@@ -119,46 +105,6 @@ impl Node {
         kv::read::read(&self.0.context, options).await
     }
 
-    /// Proposes a transaction and waits for its outcome until `deadline`.
-    ///
-    /// A retry with the same idempotency key (`request`) is not applied again. The format level is raised if the
-    /// transaction needs that ([`Txn::is_extended`], leases, idempotency keys).
-    ///
-    /// # Errors
-    /// [`WriteError`], including the errors of [`Self::raise_level`]. The outcome is unknown only with
-    /// [`WriteError::OutcomeUnknown`].
-    pub async fn write(
-        &self,
-        txn: Txn,
-        principal: Principal,
-        request: Option<RequestId>,
-        deadline: Instant,
-    ) -> Result<TxnReply, WriteError> {
-        self.await_rollback_check(deadline).await?;
-        self.0.writer.write(&self.1, txn, ChangeOrder::ByKey, principal, request, deadline).await
-    }
-
-    /// Like [`Self::write`]. From format level 11 on, etcd's watches deliver the changes in the order of the operations.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn write_in_order(
-        &self,
-        txn: Txn,
-        principal: Principal,
-        request: Option<RequestId>,
-        deadline: Instant,
-    ) -> Result<TxnReply, WriteError> {
-        self.await_rollback_check(deadline).await?;
-        self.0.writer.write(&self.1, txn, ChangeOrder::AsWritten, principal, request, deadline).await
-    }
-
-    /// The state on which a read-only transaction can run without the log. It includes every write that was
-    /// acknowledged before this call. Raises the format level as [`Self::write`] does.
-    pub(crate) async fn reader_for(&self, txn: &Txn, deadline: Instant) -> Result<Arc<StateReader>, WriteError> {
-        self.0.writer.reader_for(&self.1, txn, deadline).await
-    }
-
     /// Starts a watch.
     ///
     /// # Errors
@@ -177,46 +123,17 @@ impl Node {
         Ok(WatchSet::new(self.0.context.running(&self.0.changes).map_err(ReadError::NotReady)?.clone()))
     }
 
-    /// Returns a snapshot file that contains at least everything applied before the call.
+    /// Returns a snapshot that contains at least everything applied before the call.
     ///
     /// # Errors
-    /// [`ReadError`], also if the file was not finished by `deadline`.
+    /// [`ReadError`], also if the snapshot was not finished by `deadline`.
     pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
-        let snapshot = self.streamed_snapshot(deadline).await?;
-        snapshot.stored(self.0.context.raft().map_err(ReadError::NotReady)?).await
-    }
-
-    /// Like [`Self::snapshot`], for a caller that only uses [`SnapshotFile::reader`]. It needs no temporary file.
-    pub(crate) async fn streamed_snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
         SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
     }
 
-    /// Checks that a view at this revision may stay pinned. A pinned view keeps disk space from being freed.
-    ///
-    /// # Errors
-    /// [`ReadError::Compacted`] once a requested compaction has passed the revision.
-    pub fn check_pinned(&self, requested: Revision) -> Result<(), ReadError> {
-        self.0.compactor.check_pinned(requested)
-    }
-
-    /// Compacts the history below a revision, ends the streamed listings of it, and returns the oldest revision. Raises
-    /// the format level if necessary.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
-        self.0.compactor.compact(&self.1, revision, deadline).await
-    }
-
-    /// Like [`Self::compact`], but rejects a revision that is already compacted.
-    pub(crate) async fn compact_once(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
-        self.0.compactor.compact_once(&self.1, revision, deadline).await
-    }
-
-    /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
-    /// all history is kept.
-    pub fn start_auto_compaction(&self, history: History, data_dir: PathBuf) {
-        self.0.compactor.spawn_auto_compaction(self.1.clone(), history, data_dir);
+    /// As [`Self::snapshot`].
+    pub(crate) async fn streamed_snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
+        SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
     }
 }
 
@@ -230,8 +147,7 @@ impl Node {
         self.lease_manager(deadline).await?.ask_leader(lease, true, deadline).await
     }
 
-    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`. If the
-    /// leader runs an earlier release, the results may cover only a non-empty prefix of the leases.
+    /// As [`Self::keep_lease_alive`], for several leases. The result of an expired or revoked lease is `None`.
     pub(crate) async fn keep_leases_alive(
         &self,
         leases: &[LeaseId],
@@ -259,46 +175,6 @@ impl Node {
     #[must_use]
     pub fn local_quotas(&self) -> Quotas {
         self.0.quotas.local()
-    }
-
-    /// A linearizable read of the quotas.
-    ///
-    /// # Errors
-    /// As [`Self::read`].
-    pub async fn quotas(&self, deadline: Instant) -> Result<Quotas, ReadError> {
-        self.0.quotas.list(deadline).await
-    }
-
-    /// Creates or changes a quota, and raises the format level if necessary. Returns the quota once the existing data
-    /// is counted, or at the deadline.
-    ///
-    /// # Errors
-    /// As [`Self::write`]. Without `force`, a limit below the size of the existing data is rejected. If counting ends
-    /// after the deadline, the rejection is only logged by the leader.
-    pub async fn set_quota(
-        &self,
-        prefix: Bytes,
-        limit_bytes: u64,
-        force: bool,
-        deadline: Instant,
-    ) -> Result<Quota, WriteError> {
-        self.0.quotas.set(&self.1, prefix, limit_bytes, force, deadline).await
-    }
-
-    /// Removes a quota, and returns its last status.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn remove_quota(&self, prefix: Bytes, deadline: Instant) -> Result<Quota, WriteError> {
-        self.0.quotas.remove(&self.1, prefix, deadline).await
-    }
-
-    /// Counts the bytes of the keys and values under a prefix. That takes about a second per million keys.
-    ///
-    /// # Errors
-    /// As [`Self::read`]; [`ReadError::NotReady`] if the deadline passes first.
-    pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
-        self.0.quotas.stored_bytes(prefix, deadline).await
     }
 }
 
@@ -339,12 +215,6 @@ impl Node {
         let responding =
             cluster.members.iter().filter(|member| member.version.is_some()).map(|member| member.id).collect();
         self.0.context.started()?.witness_status(&responding).await
-    }
-
-    /// The round-trip time to each other member.
-    #[must_use]
-    pub fn peer_latencies(&self) -> Vec<PeerLatency> {
-        self.0.prober.peer_latencies()
     }
 
     /// Changes the membership. A slow change has only begun on return, and the leader completes it. A dry run
@@ -427,46 +297,9 @@ impl Node {
 
 /// Users and authentication.
 impl Node {
-    /// The users and roles that this node has applied; none while it starts.
-    #[must_use]
-    pub fn users(&self) -> Users {
-        self.0.auth.users()
-    }
-
-    /// Whether authentication is enabled in the applied state. `false` while the node starts, so it must not decide
-    /// access.
-    #[must_use]
-    pub fn is_auth_enabled_locally(&self) -> bool {
-        self.0.auth.is_enabled_locally()
-    }
-
-    /// Changes users, roles or tokens, and waits until this node has applied the change. Raises the format level if
-    /// necessary.
-    ///
-    /// # Errors
-    /// As [`Self::write`].
-    pub async fn change_users(&self, change: UserChange, deadline: Instant) -> Result<(), WriteError> {
-        self.0.auth.change_users(&self.1, &self.0.level, change, deadline).await
-    }
-
-    /// Waits until every acknowledged write is applied here, or until the deadline.
-    pub async fn catch_up(&self, deadline: Instant) {
-        self.0.auth.catch_up(deadline).await;
-    }
-
     /// Whether authentication is enabled. Waits until `deadline` if the node is about to find out.
     pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
         self.0.auth.auth_enabled(deadline).await
-    }
-
-    /// The users that requests are authorized against. Unlike [`Self::users`], fails while the node starts.
-    pub(crate) fn applied_users(&self) -> Result<Users, ReadError> {
-        self.0.auth.applied_users()
-    }
-
-    /// Subscribes to changes of users; `None` while the node starts.
-    pub(crate) fn subscribe_users(&self) -> Option<latest_value::Receiver<Users>> {
-        self.0.auth.subscribe()
     }
 
     /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
@@ -496,22 +329,5 @@ impl Node {
     pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
         self.check_not_quarantined()?;
         self.0.auth.confirm_permissions(deadline).await
-    }
-
-    /// Returns once every acknowledged change of permissions is applied here, so that a change can be authorized.
-    pub(crate) async fn catch_up_before_change(&self, deadline: Instant) -> Result<(), WriteError> {
-        self.0.auth.catch_up_before_change(deadline).await
-    }
-
-    /// Serves the requests of `quorate auth recover` until the node stops. Call it once, after [`Self::start`].
-    pub(crate) fn serve_admin_recovery(&self, data_dir: PathBuf) {
-        let recovery = AdminRecovery {
-            context: self.0.context.clone(),
-            auth: self.0.auth.clone(),
-            level: self.0.level.clone(),
-            submitter: self.1.clone(),
-            audit: self.0.audit.get().cloned(),
-        };
-        recovery.spawn(data_dir);
     }
 }

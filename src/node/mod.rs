@@ -3,8 +3,8 @@
 //! [`Node`] is the entry point. It can be called as soon as it is open, and returns "not ready" until it has started.
 //! It refuses a data directory of another node. A node whose log is corrupt or missing never votes under its old id.
 //!
-//! `Node` only connects the parts: this file creates them, `lifecycle::start` starts their tasks, and `facade` forwards
-//! each call to one of them. The parts share a `context`, and none of them refers to `Node`.
+//! This file creates the parts, which hold the state and share a `context`. A request with logic of its own is a method
+//! of `Node` in the file of its subject. `facade` has those that only forward to a part.
 
 mod access;
 mod alarms;
@@ -34,7 +34,6 @@ mod witness_stores;
 
 use std::sync::{Arc, OnceLock};
 
-use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
 pub(crate) use crate::raft::WitnessStatus;
@@ -115,12 +114,11 @@ use self::context::Context;
 use self::datadir::DataDir;
 use self::events::exchange::EventExchange;
 use self::events::log::EventLog;
-use self::kv::compaction::{Compactor, ManualCompaction};
+use self::kv::compaction::ManualCompaction;
 use self::kv::leases::LeaseManager;
 use self::kv::quotas::QuotaManager;
 use self::kv::space::SpaceCheck;
 use self::kv::submit::Submitter;
-use self::kv::write::Writer;
 use self::lifecycle::bootstrap::LocalIdentity;
 pub(crate) use self::options::{NodeFeatures, NodeOptions};
 use self::peer_rpc::PeerRouter;
@@ -143,9 +141,6 @@ pub struct Node(
     Submitter,
 );
 
-/// Runs the checks of syncs. `sync` provides it, because the checks need files and the other cluster.
-type SyncChecker = Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
-
 /// The parts of a node. Each owns its state and its tasks, and holds only the parts that it needs.
 struct Inner {
     context: Arc<Context>,
@@ -164,12 +159,10 @@ struct Inner {
     view: ClusterView,
     trends: Arc<Trends>,
     series: Arc<SeriesExchange>,
-    writer: Writer,
-    compactor: Arc<Compactor>,
+    compactions: Arc<ManualCompaction>,
     quotas: Arc<QuotaManager>,
     auth: Arc<AuthState>,
     mirrors: Arc<mirrors::MirrorManager>,
-    sync_checker: OnceLock<SyncChecker>,
     alarms: alarms::Board,
     events: Arc<EventExchange>,
     audit: OnceLock<AuditLog>,
@@ -213,12 +206,10 @@ impl Node {
                 series.clone(),
             )),
             view: ClusterView::new(context.clone()),
-            writer: Writer::new(context.clone(), level.clone()),
-            compactor: Arc::new(Compactor::new(context.clone(), level.clone(), prober.clone(), compactions)),
-            quotas: Arc::new(QuotaManager::new(context.clone(), level.clone())),
+            compactions,
+            quotas: Arc::new(QuotaManager::new(context.clone())),
             auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed, options.requires_auth)),
-            mirrors: Arc::new(mirrors::MirrorManager::new(context.clone(), level.clone())),
-            sync_checker: OnceLock::new(),
+            mirrors: Arc::new(mirrors::MirrorManager::new(context.clone())),
             alarms: alarms::Board::new(events.clone()),
             events: Arc::new(EventExchange::new(events)),
             audit: OnceLock::new(),

@@ -5,8 +5,7 @@
 //! 0xFB | version (1) | postcard of Recipient and QueryRequest, or of Response
 //! ```
 //!
-//! A member of an earlier release does not respond, and is treated like one that is down. `service` authorizes the
-//! client on the node that asks.
+//! `service` authorizes the client on the node that asks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -4,10 +4,8 @@
 
 use std::io::{self, Read as _};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tempfile::TempPath;
 use tokio_util::sync::CancellationToken;
 
 use super::Node;
@@ -18,7 +16,6 @@ use super::datadir::free_space::fullest_disk;
 use super::kv::read::barrier_error;
 use super::request::ReadError;
 use crate::clock::{self, Instant};
-use crate::encryption::DataFile;
 use crate::host;
 use crate::raft::{BarrierError, Leader, RaftNode, RaftRole, RaftStatus, SnapshotHandle};
 use crate::state::Quota;
@@ -154,13 +151,10 @@ pub struct MemberStatus {
     pub version: Option<String>,
 }
 
-/// The free disk space is checked before each this many bytes of an export are stored.
-const EXPORT_STEP_BYTES: u64 = 1024 * 1024;
-
 /// A snapshot file of this node.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
-    /// Its path. The file stays readable while this value exists.
+    /// Its path, for messages. Only `reader` returns the content.
     pub path: PathBuf,
     /// Its size in bytes.
     pub size: u64,
@@ -170,8 +164,6 @@ pub struct SnapshotFile {
     pub sha256: [u8; 32],
     /// Keeps the file from being removed.
     held: SnapshotHandle,
-    /// The stored export of a shared snapshot, which is removed with the last clone.
-    _export: Option<Arc<TempPath>>,
 }
 
 impl SnapshotFile {
@@ -201,46 +193,9 @@ impl SnapshotFile {
         self.held.export()
     }
 
-    /// Makes the file at the path self-contained. A shared snapshot is exported to a temporary file beside it.
-    pub(super) async fn stored(self, raft: &RaftNode) -> Result<Self, ReadError> {
-        if !self.held.is_shared() {
-            return Ok(self);
-        }
-        let disk = raft.disk().clone();
-        let store = move || {
-            let folder = self.path.parent().unwrap_or(&self.path);
-            // Startup removes a leftover file with this suffix.
-            let path = tempfile::Builder::new()
-                .prefix("export-")
-                .suffix(".snapshot.tmp")
-                .tempfile_in(folder)?
-                .into_temp_path();
-            let mut from = self.reader()?;
-            let mut to = DataFile::create(&path)?;
-            let mut step = Vec::new();
-            let mut left = self.size;
-            while from.by_ref().take(EXPORT_STEP_BYTES).read_to_end(&mut step)? > 0 {
-                disk.check_snapshot(folder, left)?;
-                io::Write::write_all(&mut to, &step)?;
-                left = left.saturating_sub(step.len() as u64);
-                step.clear();
-            }
-            Ok(Self { path: path.to_path_buf(), _export: Some(Arc::new(path)), ..self })
-        };
-        let stored = host::blocking(store).await.map_err(io::Error::from).flatten();
-        stored.map_err(|error| ReadError::NotReady(format!("can't export the snapshot: {error}")))
-    }
-
     fn open(handle: SnapshotHandle) -> Result<Self, ReadError> {
         let (size, sha256) = handle.export_digest().map_err(|error| ReadError::NotReady(error.to_string()))?;
-        Ok(Self {
-            path: handle.path().to_owned(),
-            size,
-            revision: handle.meta().revision,
-            sha256,
-            held: handle,
-            _export: None,
-        })
+        Ok(Self { path: handle.path().to_owned(), size, revision: handle.meta().revision, sha256, held: handle })
     }
 }
 

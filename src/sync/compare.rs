@@ -19,7 +19,7 @@ use crate::types::{KeyRange, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
 /// How many keys one digest covers.
-const DIGEST_KEYS: u32 = 10_000;
+const DIGEST_KEYS: usize = 10_000;
 
 /// How many repaired keys a comparison logs.
 const KEYS_LOGGED: u64 = 10;
@@ -127,24 +127,13 @@ impl SyncRunner {
         {
             return Ok(DigestComparison::Differs(None));
         }
-        let read = ReadOptions { revision: Some(revision), ..ReadOptions::default() };
         let remote = range(&part.from, comparing.behind.as_ref())?;
         // Ask for a digest that a majority of the source confirms: this member may be the corrupt replica that the
         // local keys were copied from.
-        let remote =
-            match source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS as usize), revision.get()).await {
-                // A source on an earlier release can't confirm digests, so use one member's digest.
-                Err(error) if error.code() == Some(Code::BadRequest) => source
-                    .digest(&remote, part.from.len(), DIGEST_KEYS, read)
-                    .await
-                    .map(|response| (response.value, None)),
-                confirmed => confirmed.map(|response| (response.value.reply, response.value.confirmed)),
-            };
-        let (remote, confirmed) = match remote {
-            Ok(remote) => remote,
+        let asked = source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS), revision.get());
+        let (remote, confirmed) = match asked.await {
+            Ok(response) => (response.value.reply, response.value.confirmed),
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
-            // A source on an earlier release has no digest API, so compare key by key.
-            Err(error) if error.code() == Some(Code::NotFound) => return Ok(DigestComparison::Differs(None)),
             Err(error) => return Err(error.into()),
         };
         if confirmed != Some(true) && comparing.behind.is_none() {

@@ -41,8 +41,6 @@ struct Reference {
     /// The record with its key at the destination, and without its value.
     record: Record,
     local_key: Bytes,
-    /// A revision at which the key has this value.
-    revision: u64,
     server: Arc<DatarefServer>,
 }
 
@@ -57,8 +55,6 @@ pub(super) struct DatarefServer {
 /// What the URL in a `dataref` returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DatarefForm {
-    /// The value, until the revision is compacted. Members below format level 9 serve only this form.
-    ValueInHistory,
     /// The value, also after compaction while the store still has it.
     Value,
     /// The whole `data` of the event, which is then left out of the event, as CloudEvents requires.
@@ -112,10 +108,10 @@ impl Event {
     /// Replaces the value with a `dataref`. Returns false, and keeps the event, if that would not make it smaller.
     pub(super) fn use_dataref(&mut self) -> bool {
         let Some(reference) = self.reference.take() else { return false };
-        let Reference { record, local_key, revision, server } = *reference;
+        let Reference { record, local_key, server } = *reference;
+        let revision = record.mod_revision;
         let encode = |key: &[u8]| percent_encode(key, NON_ALPHANUMERIC).to_string();
         let parameters = match server.form {
-            DatarefForm::ValueInHistory => String::new(),
             DatarefForm::Value => "&dataref=value".to_owned(),
             DatarefForm::Data if record.key == local_key => "&dataref=data".to_owned(),
             DatarefForm::Data => format!("&dataref=data&as={}", encode(&record.key)),
@@ -152,40 +148,35 @@ pub(super) struct EventBuilder {
     cluster: ClusterId,
     source: Arc<str>,
     parts: Vec<SyncPart>,
+    server: Arc<DatarefServer>,
     /// Makes the ids of listings and status events unique across leaders and restarts.
     run: u64,
     status_events: AtomicU64,
 }
 
 impl EventBuilder {
-    pub(super) fn new(cluster: ClusterId, parts: Vec<SyncPart>) -> Self {
+    pub(super) fn new(cluster: ClusterId, parts: Vec<SyncPart>, server: DatarefServer) -> Self {
         let source = format!("quorate://{cluster}").into();
-        Self { cluster, source, parts, run: host::random(), status_events: AtomicU64::new(0) }
+        Self { cluster, source, parts, server: Arc::new(server), run: host::random(), status_events: AtomicU64::new(0) }
     }
 
     /// The events of a change: one for each prefix that contains its key.
-    pub(super) fn change(&self, change: &WatchEvent, server: &Arc<DatarefServer>) -> Vec<Event> {
+    pub(super) fn change(&self, change: &WatchEvent) -> Vec<Event> {
         let (WatchEvent::Put { record: Record { key, .. }, .. } | WatchEvent::Delete { key, .. }) = change;
         let keys = self.parts.iter().filter_map(|part| {
             let rest = key.strip_prefix(part.from.as_bytes())?;
             Some(Bytes::from([part.into.as_bytes(), rest].concat()))
         });
-        keys.map(|key| self.key_event(change.clone(), key, None, server)).collect()
+        keys.map(|key| self.key_event(change.clone(), key, false)).collect()
     }
 
-    /// The event of a key in a listing of the prefix `part` at a revision.
-    pub(super) fn listed(&self, record: Record, part: &SyncPart, at: Revision, server: &Arc<DatarefServer>) -> Event {
+    /// The event of a key in a listing of the prefix `part`.
+    pub(super) fn listed(&self, record: Record, part: &SyncPart) -> Event {
         let key = [part.into.as_bytes(), &record.key[part.from.len()..]].concat();
-        self.key_event(WatchEvent::Put { record, prev: None }, key.into(), Some(at), server)
+        self.key_event(WatchEvent::Put { record, prev: None }, key.into(), true)
     }
 
-    fn key_event(
-        &self,
-        mut change: WatchEvent,
-        key: Bytes,
-        listed_at: Option<Revision>,
-        server: &Arc<DatarefServer>,
-    ) -> Event {
+    fn key_event(&self, mut change: WatchEvent, key: Bytes, is_listed: bool) -> Event {
         let (kind, slot, revision) = match &mut change {
             WatchEvent::Put { record, .. } => (PUT, &mut record.key, record.mod_revision),
             WatchEvent::Delete { key, mod_revision, .. } => (DELETE, key, *mod_revision),
@@ -193,16 +184,12 @@ impl EventBuilder {
         let local_key = std::mem::replace(slot, key.clone());
         // The event id hashes the local key too, because two keys of one revision may map to the same destination key.
         let names = [&local_key[..], &[0], &key].concat();
-        let run = listed_at.map(|_| format!("/{:016x}", self.run)).unwrap_or_default();
+        let run = if is_listed { format!("/{:016x}", self.run) } else { String::new() };
         let id = format!("{}/{revision}/{:016x}{run}", self.cluster, xxh3_64(&names));
         let mut event = self.event(id, kind, Some(key), &change);
         if let WatchEvent::Put { record, .. } = change {
-            // A listed key's mod revision may be compacted already. A `ValueInHistory` URL can't read a compacted
-            // revision, so it uses the revision of the listing.
-            let listed_at = listed_at.filter(|_| server.form == DatarefForm::ValueInHistory);
-            let revision = listed_at.map_or(revision, Revision::get);
             let record = Record { value: None, ..record };
-            event.reference = Some(Box::new(Reference { record, local_key, revision, server: server.clone() }));
+            event.reference = Some(Box::new(Reference { record, local_key, server: self.server.clone() }));
         }
         event
     }
@@ -244,11 +231,11 @@ mod tests {
     }
 
     fn builder(from: &str, into: &str) -> EventBuilder {
-        EventBuilder::new(ClusterId::new(7), vec![part(from, into)])
+        EventBuilder::new(ClusterId::new(7), vec![part(from, into)], server(DatarefForm::Value))
     }
 
-    fn server(form: DatarefForm) -> Arc<DatarefServer> {
-        Arc::new(DatarefServer { url: "http://n1:7480".to_owned(), form })
+    fn server(form: DatarefForm) -> DatarefServer {
+        DatarefServer { url: "http://n1:7480".to_owned(), form }
     }
 
     fn record(key: &'static str, value: Vec<u8>) -> Record {
@@ -268,16 +255,15 @@ mod tests {
     #[test]
     fn an_event_also_carries_its_lease_id_as_a_signed_decimal_string() {
         let change = WatchEvent::Put { record: Record { lease: u64::MAX, ..record("k", Vec::new()) }, prev: None };
-        let events =
-            EventBuilder::new(ClusterId::new(7), vec![part("", "")]).change(&change, &server(DatarefForm::Value));
+        let events = builder("", "").change(&change);
         assert_eq!(read(&events[0])["data"]["lease_string"], "-1");
     }
 
     #[test]
     fn a_change_becomes_a_cloud_event_with_its_key_under_the_destination_prefix() {
-        let builder = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")]);
-        let server = server(DatarefForm::Value);
-        let events = builder.change(&put("a/k", "1"), &server);
+        let builder =
+            EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/"), part("c/", "c/")], server(DatarefForm::Value));
+        let events = builder.change(&put("a/k", "1"));
         assert_eq!(events.len(), 1);
         assert_eq!(events[0].key.as_deref(), Some(&b"b/k"[..]));
         let id = format!("{}/9/{:016x}", ClusterId::new(7), xxh3_64(b"a/k\0b/k"));
@@ -292,31 +278,27 @@ mod tests {
             })
         );
         let delete = WatchEvent::Delete { key: "c/\u{e9}".into(), mod_revision: 10, prev: None };
-        let event = read(&builder.change(&delete, &server)[0]);
+        let event = read(&builder.change(&delete)[0]);
         assert_eq!((&event["type"], &event["subject"]), (&json!("quorate.delete"), &json!("c/\u{e9}")));
-        assert_eq!(builder.change(&put("d", "1"), &server), []);
+        assert_eq!(builder.change(&put("d", "1")), []);
     }
 
     #[test]
     fn a_key_that_is_not_a_valid_cloud_event_subject_appears_only_in_the_event_data() {
         let builder = builder("a/", "");
-        let server = server(DatarefForm::Value);
         for key in ["a/", "a/x\n", "a/\0", "a/\u{7f}", "a/\u{85}", "a/\u{fdd0}", "a/\u{ffff}", "a/\u{1fffe}"] {
-            let event = read(&builder.change(&put(key, "1"), &server)[0]);
+            let event = read(&builder.change(&put(key, "1"))[0]);
             assert_eq!((event.get("subject"), &event["data"]["key"]), (None, &json!(&key[2..])), "{key:?}");
         }
-        assert_eq!(read(&builder.change(&put("a/x \u{fffd}", "1"), &server)[0])["subject"], "x \u{fffd}");
+        assert_eq!(read(&builder.change(&put("a/x \u{fffd}", "1"))[0])["subject"], "x \u{fffd}");
     }
 
     #[test]
     fn a_redelivered_change_keeps_its_event_id_and_each_listing_gets_new_event_ids() {
         let builders = [(); 2].map(|()| builder("", ""));
-        let server = server(DatarefForm::Value);
-        let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1"), &server));
+        let [one, other] = builders.each_ref().map(|builder| builder.change(&put("k", "1")));
         assert_eq!(one, other);
-        let listed = builders
-            .each_ref()
-            .map(|builder| builder.listed(record("k", b"1".to_vec()), &part("", ""), Revision::new(9), &server).id);
+        let listed = builders.each_ref().map(|builder| builder.listed(record("k", b"1".to_vec()), &part("", "")).id);
         assert!(listed[0] != listed[1] && !listed.contains(&one[0].id), "{listed:?}");
     }
 
@@ -325,11 +307,12 @@ mod tests {
         let abridged =
             json!({ "type": "put", "key": "b/k", "create_revision": 3, "mod_revision": 9, "version": 2, "lease": 0 });
         for (form, parameters, data) in [
-            (DatarefForm::ValueInHistory, "", Some(&abridged)),
             (DatarefForm::Value, "&dataref=value", Some(&abridged)),
             (DatarefForm::Data, "&dataref=data&as=b%2Fk", None),
         ] {
-            let mut event = builder("a/", "b/").change(&put("a/k", vec![b'x'; 1_000]), &server(form)).remove(0);
+            let mut event = EventBuilder::new(ClusterId::new(7), vec![part("a/", "b/")], server(form))
+                .change(&put("a/k", vec![b'x'; 1_000]))
+                .remove(0);
             event.fit(event.json.len());
             assert_eq!(read(&event).get("dataref"), None);
             event.fit(event.json.len() - 1);
@@ -338,16 +321,7 @@ mod tests {
             assert_eq!((json.get("data"), &json["subject"]), (data, &json!("b/k")));
             assert!(!event.use_dataref(), "it cannot shrink further");
         }
-        let mut small = builder("", "").change(&put("k", "1"), &server(DatarefForm::Value)).remove(0);
+        let mut small = builder("", "").change(&put("k", "1")).remove(0);
         assert!(!small.use_dataref() && read(&small)["data"]["value"] == "1");
-    }
-
-    #[test]
-    fn the_dataref_of_a_listed_key_names_the_revision_of_the_listing() {
-        let record = record("k", vec![b'x'; 1_000]);
-        let server = server(DatarefForm::ValueInHistory);
-        let mut event = builder("", "").listed(record, &part("", ""), Revision::new(40), &server);
-        assert!(event.use_dataref());
-        assert_eq!(read(&event)["dataref"], "http://n1:7480/v1/kv/k?revision=40");
     }
 }

@@ -3,7 +3,6 @@
 //! Each change is delivered at least once, and in order for each key. A progress notification follows all the changes
 //! that it covers. Compacted changes are reported as a gap. `sinks` has the protocols.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use super::EventSink;
@@ -13,7 +12,7 @@ use super::runner::{COMMAND_TIMEOUT, Interrupt, RETRY_PAUSE_MAX, RETRY_PAUSE_MIN
 use super::sinks::{DeliveryError, SinkClient};
 use crate::clock::{self, Instant};
 use crate::node::{ChangeBatch, NodeStatus, WatchError, WatchSpec, Watcher};
-use crate::state::{ComparisonProgress, Level, Mirror, MirrorChange, MirrorProgress};
+use crate::state::{ComparisonProgress, Mirror, MirrorChange, MirrorProgress};
 use crate::types::{ClusterId, Revision, Selector, Sink};
 use crate::wire::{Record, SyncDeclaration, WatchEvent};
 
@@ -37,8 +36,6 @@ struct SinkConnection {
     /// Receives the events in place of `sink`.
     replacement: Option<EventSink>,
     builder: EventBuilder,
-    /// This node's client URL. `dataref` URLs point to this node, because another member may be down.
-    own_url: String,
     client: Option<SinkClient>,
 }
 
@@ -53,10 +50,10 @@ impl SinkConnection {
         })
     }
 
-    async fn events(&mut self, batch: &ChangeBatch, server: &Arc<DatarefServer>) -> Vec<Event> {
+    async fn events(&mut self, batch: &ChangeBatch) -> Vec<Event> {
         let mut events = Vec::new();
         for (count, (change, _)) in (1_usize..).zip(batch.iter()) {
-            events.extend(self.builder.change(&WatchEvent::from_state(&change.record), server));
+            events.extend(self.builder.change(&WatchEvent::from_state(&change.record)));
             if count.is_multiple_of(SLICE_CHANGES) {
                 tokio::task::yield_now().await;
             }
@@ -78,20 +75,15 @@ impl SyncRunner {
     /// Runs one round of a feed.
     pub(super) async fn feed(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         let NodeStatus { cluster_id: own, member, .. } = self.node.status_without_sizes();
-        let builder = EventBuilder::new(own, declaration.data.clone());
         let sink = declaration.sink.as_deref().unwrap_or_default().parse::<Sink>();
         let sink = sink.map_err(|error| Interrupt::Failed(error.to_string()))?;
+        let form = if sink.has_option(Sink::STRICT_DATAREF) { DatarefForm::Data } else { DatarefForm::Value };
+        // `dataref` URLs point to this node, because another member may be down.
+        let builder = EventBuilder::new(own, declaration.data.clone(), DatarefServer { url: member.client_url, form });
         let files = self.files.clone();
         let replacement = self.sink.clone();
-        let mut connection = SinkConnection {
-            declaration: declaration.clone(),
-            sink,
-            files,
-            replacement,
-            builder,
-            own_url: member.client_url,
-            client: None,
-        };
+        let mut connection =
+            SinkConnection { declaration: declaration.clone(), sink, files, replacement, builder, client: None };
         // The lag is reported even if the sink is unreachable.
         self.observe_revision(self.node.revision());
         // Connect at once, so that a wrong address is reported even if there is nothing to deliver.
@@ -200,9 +192,7 @@ impl SyncRunner {
             }
             let page = self.page(range(&part.from, comparing.behind.as_ref())?, Some(at.revision)).await?;
             let last = page.records.last().map(|last| last.key.as_bytes().slice(part.from.len()..));
-            let server = self.dataref_server(connection);
-            let listed =
-                |record| connection.builder.listed(Record::from_state(record, false), &part, at.revision, &server);
+            let listed = |record| connection.builder.listed(Record::from_state(record, false), &part);
             let events: Vec<Event> = page.records.into_iter().map(listed).collect();
             let equal = comparing.equal + events.len() as u64;
             self.deliver(connection, events).await?;
@@ -281,8 +271,7 @@ impl SyncRunner {
         match batch {
             None => {}
             Some(Ok(batch)) => {
-                let server = self.dataref_server(connection);
-                let events = connection.events(&batch, &server).await;
+                let events = connection.events(&batch).await;
                 self.count_received(watcher.delivered().get().saturating_sub(self.status.reached.get()), batch.bytes());
                 drop(batch);
                 self.deliver(connection, events).await?;
@@ -295,17 +284,6 @@ impl SyncRunner {
         self.status.reached = watcher.delivered();
         self.observe_revision(self.node.revision());
         Ok(())
-    }
-
-    fn dataref_server(&self, connection: &SinkConnection) -> Arc<DatarefServer> {
-        let form = if connection.sink.has_option(Sink::STRICT_DATAREF) {
-            DatarefForm::Data
-        } else if self.node.applied_level() >= Level::CHECKED_APPLY {
-            DatarefForm::Value
-        } else {
-            DatarefForm::ValueInHistory
-        };
-        Arc::new(DatarefServer { url: connection.own_url.clone(), form })
     }
 
     async fn deliver_status(&mut self, connection: &mut SinkConnection, status: StatusEvent) -> Result<(), Interrupt> {
@@ -332,7 +310,7 @@ impl SyncRunner {
             }
         }
         if self.status.trouble.is_some() {
-            self.node.set_pause_reason(&self.name, None);
+            self.node.syncs().set_pause_reason(&self.name, None);
             self.report(None);
         }
         Ok(())
@@ -359,7 +337,7 @@ impl SyncRunner {
         if self.node.mirrors().get(&self.name).is_some_and(has_same_sink) {
             tracing::warn!(sync = self.name, reason = %cause, "pausing a feed");
             // Record the reason before pausing, because the pause cancels this runner.
-            self.node.set_pause_reason(&self.name, Some(format!("the feed is paused because {cause}")));
+            self.node.syncs().set_pause_reason(&self.name, Some(format!("the feed is paused because {cause}")));
             let pause = MirrorChange::Pause { name: self.name.clone(), is_paused: true };
             let paused = self.node.change_mirrors(pause, clock::now() + COMMAND_TIMEOUT).await;
             paused.map_err(|error| Interrupt::Failed(format!("{cause}, and the feed could not be paused: {error}")))?;

@@ -1,4 +1,4 @@
-//! Records the leases that a mirror's keys have at the source, so that a promotion can restore them. Needs format level 9.
+//! Records the leases that a mirror's keys have at the source, so that a promotion can restore them.
 //!
 //! Watch events and listings carry only a lease's id, so its TTL is looked up. A scan of all keys covers what no event reported: the
 //! first copy, a comparison, and keys that were copied below format level 9.
@@ -12,7 +12,7 @@ use super::runner::{BATCH_KEYS_MAX, Interrupt, SyncRunner, local_read_failed, ra
 use super::source::{Source, local_keys, source_key};
 use crate::client::{Client, Error, ListOptions, ReadOptions};
 use crate::host;
-use crate::state::{LeasedStep, Level, MirrorChange, MirrorProgress, MirrorStep, SourceLease};
+use crate::state::{LeasedStep, MirrorChange, MirrorProgress, MirrorStep, SourceLease};
 use crate::types::{Key, LeaseId, Revision};
 use crate::wire::{Code, Record, SyncPart};
 
@@ -39,14 +39,9 @@ pub(super) fn lease_of(record: &Record) -> Option<SourceLease> {
 }
 
 impl SyncRunner {
-    /// Whether the format level can store the leases of mirrored keys.
-    pub(super) fn records_leases(&self) -> bool {
-        self.node.applied_level() >= Level::CHECKED_APPLY
-    }
-
     /// Whether [`Self::scan_leases`] is due.
     pub(super) fn lacks_leases(&self) -> bool {
-        self.records_leases() && !self.node.mirrors().has_source_leases(&self.name)
+        !self.node.mirrors().has_source_leases(&self.name)
     }
 
     /// Applies steps with the TTLs of their leases.
@@ -57,7 +52,7 @@ impl SyncRunner {
         was: &MirrorProgress,
         mut steps: Vec<LeasedStep>,
     ) -> Result<(), Interrupt> {
-        if !self.records_leases() || steps.iter().all(|leased| leased.leases.is_empty()) {
+        if steps.iter().all(|leased| leased.leases.is_empty()) {
             return self.apply_steps(was, steps.into_iter().map(|leased| leased.step).collect()).await;
         }
         look_up_ttls(&source.client, parts, &mut steps).await?;
@@ -73,9 +68,6 @@ impl SyncRunner {
         parts: &[SyncPart],
         at: &MirrorProgress,
     ) -> Result<(), Interrupt> {
-        if !self.records_leases() {
-            return Ok(());
-        }
         let read = ReadOptions { revision: Some(at.revision), ..ReadOptions::default() };
         let options = ListOptions { read, page_records: Some(SCAN_KEYS), keys_only: true, ..ListOptions::default() };
         for part in parts.iter().filter(|_| at.revision != Revision::ZERO) {

@@ -130,13 +130,13 @@ async fn supervise(context: Context) {
             let is_current = wanted(name).is_some_and(|mirror| mirror.declaration == sync.declaration);
             if !is_current {
                 sync.stop.cancel();
-                node.set_source_status(name, None);
-                node.set_user_copy_problem(name, None);
+                node.syncs().set_source_status(name, None);
+                node.syncs().set_user_copy_problem(name, None);
             }
             is_current
         });
         // Keep the pause reasons of running feeds too: a feed records the reason before its pause is applied.
-        node.retain_pause_reasons(|name| {
+        node.syncs().retain_pause_reasons(|name| {
             running.contains_key(name) || mirrors.get(name).is_some_and(|mirror| mirror.is_paused)
         });
         for (name, mirror) in mirrors.iter() {

@@ -12,18 +12,15 @@ use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, cove
 use super::source::{Source, local_keys, source_key};
 use crate::client::{ReadOptions, WatchOptions};
 use crate::clock;
-use crate::state::{LeasedStep, Level, MirrorProgress, MirrorStep, TXN_REPLY_BYTES_MAX};
+use crate::state::{LeasedStep, MirrorProgress, MirrorStep, TXN_REPLY_BYTES_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX};
 use crate::types::{Key, Revision, Selector};
 use crate::wire::{SyncPart, WatchEvent, WatchMessage};
 
-/// A larger revision is not applied as one step; a comparison copies it instead. Transactions are smaller, but range deletes may not
-/// be. Each write counts with an overhead.
-const STEP_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+/// A larger revision is not applied as one step; a comparison copies it instead. The largest request of etcd's API is
+/// smaller, but a range delete may not be. Each write counts with an overhead.
+const STEP_BYTES_MAX: usize = REQUEST_BYTES_CEILING + TXN_BYTES_MAX;
 const WRITE_OVERHEAD_BYTES: usize = 80;
-
-/// Replaces [`STEP_BYTES_MAX`] from [`Level::LARGE_TXNS`] on, so that the largest request of etcd's API stays atomic.
-const LARGE_STEP_BYTES_MAX: usize = REQUEST_BYTES_CEILING + TXN_BYTES_MAX;
 
 /// How often the progress is stored while nothing changes under the prefixes. After a restart the source needs its history from there.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -148,8 +145,7 @@ impl SyncRunner {
     }
 
     async fn enqueue(&mut self, pending: &mut PendingSteps<'_>, mut leased: LeasedStep) -> Result<(), Interrupt> {
-        let allows_large = self.node.require_level(Level::LARGE_TXNS).is_ok();
-        if is_too_large(&leased.step, if allows_large { LARGE_STEP_BYTES_MAX } else { STEP_BYTES_MAX }) {
+        if is_too_large(&leased.step) {
             self.flush(pending).await?;
             return self.begin_comparing(&pending.at, leased.step.now.revision).await.map(drop);
         }
@@ -185,9 +181,9 @@ impl SyncRunner {
 }
 
 /// Whether a step would be too large for the log, or be rejected for the size of its keys.
-fn is_too_large(step: &MirrorStep, bytes_max: usize) -> bool {
+fn is_too_large(step: &MirrorStep) -> bool {
     let puts = step.writes.iter().filter(|(_, value)| value.is_some());
-    step.payload_len() + step.writes.len() * WRITE_OVERHEAD_BYTES > bytes_max
+    step.payload_len() + step.writes.len() * WRITE_OVERHEAD_BYTES > STEP_BYTES_MAX
         || puts.map(|(key, _)| key.len() + WRITE_OVERHEAD_BYTES).sum::<usize>() > TXN_REPLY_BYTES_MAX
 }
 

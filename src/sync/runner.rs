@@ -204,7 +204,7 @@ impl SyncRunner {
         }
         self.status.behind_since = self.unsynced.front().map(|(since, _)| *since);
         self.status.trouble = trouble;
-        self.node.set_source_status(&self.name, Some(self.status.clone()));
+        self.node.syncs().set_source_status(&self.name, Some(self.status.clone()));
     }
 
     pub(super) fn observe_revision(&mut self, revision: Revision) {

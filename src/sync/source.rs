@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::files::{SyncFiles, with_sync_options};
 use super::runner::Interrupt;
 use crate::client::{Builder, Client, Error, ReadOptions};
-use crate::state::Level;
 use crate::types::{ClusterId, Key, Name, Revision};
+use crate::wire::FormatInfo;
 use crate::wire::{SyncDeclaration, SyncInfo, SyncPart};
 
 /// How long a member has to answer a probe.
@@ -17,6 +17,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a watch is idle before its member is probed. With the timeout, this fits between two progress notifications.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The newest format level of release 0.4.0. An earlier source lacks requests that keep a mirror correct.
+const SOURCE_LEVEL_MIN: u8 = 12;
 
 /// Clients of the source.
 pub(super) struct Source {
@@ -52,7 +55,7 @@ impl Source {
         let mut position = first % urls.len().max(1);
         let mut unreachable = None;
         for _ in 0..urls.len() {
-            match probe(&single(&builder, &urls[position])?).await {
+            match single(&builder, &urls[position])?.read_barrier().await {
                 Err(error) if is_member_failure(&error) => {
                     let why = format!("no member of the source answers a linearizable read: {error}");
                     unreachable = Some(with_sync_options(&why));
@@ -75,7 +78,7 @@ impl Source {
     pub(super) async fn member_failed(&self, newest: &mut Revision) {
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            match probe(&self.member).await {
+            match self.member.read_barrier().await {
                 Ok(revision) => *newest = revision,
                 Err(error) if is_member_failure(&error) => return,
                 // Ignore a rejected probe: if the mirror has lost access, the source closes the watch.
@@ -86,7 +89,9 @@ impl Source {
 
     /// The id of the source cluster, and its newest revision.
     pub(super) async fn identify(&self, parts: &[SyncPart]) -> Result<(ClusterId, Revision), Interrupt> {
-        let cluster = ClusterId::new(self.client.status().await?.value.cluster_id);
+        let status = self.client.status().await?.value;
+        check_release(&status.version, status.format.as_ref()).map_err(Interrupt::Failed)?;
+        let cluster = ClusterId::new(status.cluster_id);
         // Any key will do: the response has the revision, and a listing would count all keys.
         let key = Key::new(match parts.first().map_or("", |part| part.from.as_str()) {
             // These prefixes are not valid as a key in a URL path, so append a character.
@@ -95,12 +100,6 @@ impl Source {
         });
         let key = key.map_err(|error| Interrupt::Failed(error.to_string()))?;
         Ok((cluster, self.client.get(&key, ReadOptions::default()).await?.revision))
-    }
-
-    /// Whether the chosen member runs a release that has no dry run for syncs.
-    pub(super) async fn lacks_dry_run(&self) -> Result<bool, Error> {
-        let format = self.member.status().await?.value.format;
-        Ok(format.is_none_or(|format| format.newest < Level::CHECKED_APPLY.get()))
     }
 
     /// Has the chosen member check that it could run a sync.
@@ -117,8 +116,8 @@ impl Source {
 
     /// The syncs of the source, including every change that was committed before the call.
     pub(super) async fn current_syncs(&self) -> Result<Vec<SyncInfo>, Error> {
-        // A member lists syncs from its local state. The probe is a linearizable read, which makes it catch up first.
-        probe(&self.member).await?;
+        // A member lists syncs from its local state. A linearizable read makes it catch up first.
+        self.member.read_barrier().await?;
         Ok(self.member.syncs().await?.value.syncs)
     }
 
@@ -135,6 +134,13 @@ impl Source {
     }
 }
 
+fn check_release(version: &str, format: Option<&FormatInfo>) -> Result<(), String> {
+    if format.is_some_and(|format| format.newest >= SOURCE_LEVEL_MIN) {
+        return Ok(());
+    }
+    Err(format!("the source runs Quorate {version}, but a mirror needs 0.4.0 or later there; upgrade the source"))
+}
+
 /// Whether another member may succeed where this one failed. During the rotation of a CA, only some members may reject
 /// the client certificate.
 fn is_member_failure(error: &Error) -> bool {
@@ -147,10 +153,6 @@ fn is_member_failure(error: &Error) -> bool {
 /// A client of one member that gives up quickly.
 fn single(builder: &Builder, url: &str) -> Result<Client, String> {
     builder.clone().endpoints([url]).timeout(PROBE_TIMEOUT).attempts_max(2).build().map_err(|error| error.to_string())
-}
-
-async fn probe(member: &Client) -> Result<Revision, Error> {
-    member.read_barrier().await
 }
 
 /// The key at the source that a local key is a copy of.
@@ -171,6 +173,14 @@ mod tests {
     use super::*;
     use crate::tls::tests::MtlsServer;
 
+    #[test]
+    fn a_source_that_runs_a_release_before_0_4_0_is_rejected() {
+        let check = |newest| check_release("0.3.0", Some(&FormatInfo { level: 10, newest, held_back_by: Vec::new() }));
+        assert!(check(11).unwrap_err().contains("runs Quorate 0.3.0, but a mirror needs 0.4.0"));
+        assert!(check_release("0.1.0", None).is_err());
+        assert_eq!((check(12), check(13)), (Ok(()), Ok(())));
+    }
+
     #[tokio::test]
     async fn a_source_member_that_requires_a_missing_client_certificate_is_reported_unreachable() {
         let server = MtlsServer::start().await;
@@ -182,7 +192,7 @@ mod tests {
         source.member_failed(&mut Revision::new(0)).await;
 
         let builder = Client::builder().endpoints([server.url()]).tls(server.client_tls());
-        let error = probe(&builder.timeout(Duration::from_secs(60)).build().unwrap()).await.unwrap_err();
+        let error = builder.timeout(Duration::from_secs(60)).build().unwrap().read_barrier().await.unwrap_err();
         let reason = Interrupt::from(error).into_reason();
         assert!(reason.ends_with("requires a client certificate (--remote-cert and --remote-cert-key)"), "{reason}");
     }

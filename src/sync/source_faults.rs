@@ -26,7 +26,7 @@ const SCRUB_TIMEOUT: Duration = Duration::from_secs(60);
 /// A reason to compare all keys.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SourceFault {
-    /// The source has recorded a fault at this revision, which it does from format level 10 on.
+    /// The source has recorded a fault at this revision.
     Recorded(u64),
     /// A source member has an alarm because its replica was quarantined.
     Quarantine { member: u64, since_unix_ms: u64 },
@@ -74,12 +74,8 @@ pub(super) struct Fallback {
 impl Source {
     /// The new faults that the source reports, if any.
     pub(super) async fn new_faults(&self, handled: &HandledFaults) -> Result<Option<SourceFaults>, Interrupt> {
-        let AlarmsAndFault { alarms, fault_revision, membership_index, .. } = match self.client.alarms_and_fault().await
-        {
-            // A source on Quorate's first release has no alarms API.
-            Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
-            response => response?.value,
-        };
+        let AlarmsAndFault { alarms, fault_revision, membership_index, .. } =
+            self.client.alarms_and_fault().await?.value;
         let fault = |AlarmInfo { name, node_id: member, since_unix_ms, .. }| match AlarmName::parse(&name)? {
             AlarmName::ReplicaQuarantined | AlarmName::ReplicaRepaired => {
                 Some(SourceFault::Quarantine { member, since_unix_ms })
@@ -102,7 +98,7 @@ impl Source {
             return Ok(false);
         }
         match self.client.alarms_and_fault().await {
-            Err(error) if is_denied(&error) || error.code() == Some(Code::NotFound) => Ok(false),
+            Err(error) if is_denied(&error) => Ok(false),
             response => Ok(response?.value.fault_revision.is_some_and(is_far)),
         }
     }
@@ -119,7 +115,7 @@ impl Source {
     /// Has the source scrub its replicas. Returns `false` if it can't check everything, or does not allow it.
     async fn scrub(&self) -> Result<bool, Interrupt> {
         let mut members = match self.client.start_verify(false).await {
-            Err(error) if is_denied(&error) || error.code() == Some(Code::NotFound) => return Ok(false),
+            Err(error) if is_denied(&error) => return Ok(false),
             started => started?.value.members,
         };
         let deadline = clock::now() + SCRUB_TIMEOUT;
@@ -167,7 +163,7 @@ impl SyncRunner {
             self.check_digest(source, &page, revision).await?;
         }
         if !is_confirmed && page.repairs && fallback.is_scrubbed != Some(true) {
-            self.node.note_unconfirmed_repair(&self.name);
+            self.node.syncs().note_unconfirmed_repair(&self.name);
         }
         if !is_confirmed && fallback.is_scrubbed != Some(true) && !std::mem::replace(&mut fallback.has_warned, true) {
             tracing::warn!(sync = self.name, "copying keys from one replica of the source, which nothing confirms");
@@ -192,8 +188,6 @@ impl SyncRunner {
                 return Err(Interrupt::Failed(why.to_owned()));
             }
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
-            // An earlier release can't confirm digests.
-            Err(error) if matches!(error.code(), Some(Code::BadRequest | Code::NotFound)) => false,
             Err(error) => return Err(error.into()),
         })
     }

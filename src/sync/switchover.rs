@@ -116,7 +116,7 @@ impl SyncRunner {
     /// Runs one round of a switchover or of its rollback.
     pub(super) async fn switch(&mut self, mirror: Mirror, declaration: &SyncDeclaration) -> Result<(), Interrupt> {
         if self.attempt.failures < FAILURES_MAX {
-            self.node.set_failed_switch(&self.name, None);
+            self.node.syncs().set_failed_switch(&self.name, None);
             let round = Box::pin(self.switch_forward(mirror, declaration)).await;
             let Err(Interrupt::Failed(reason)) = &round else { return round };
             self.attempt.failures += 1;
@@ -177,7 +177,7 @@ impl SyncRunner {
         let at = self.node.mirrors().get(&self.name).ok_or(Interrupt::Changed)?.progress.clone();
         let identity = MirrorProgress { revision: Revision::ZERO, ..at.clone() };
         let last = self.verify_source(source, parts, &identity).await?;
-        // On an earlier release the reverse mirror does not wait. Its own writes must not be replicated back.
+        // A reverse mirror that can't list this cluster's syncs does not wait. Its writes must not be replicated back.
         let syncs = source.current_syncs().await?;
         let has_begun = syncs.iter().any(|sync| sync.name == self.name && sync.source_cluster_id.is_some());
         if !has_begun && (at.revision < last || at.comparing.is_some()) {
@@ -209,11 +209,7 @@ impl SyncRunner {
             self.save_progress(&mut at, now).await?;
         }
         let name = self.name.clone();
-        let change = match self.records_leases() {
-            true => MirrorChange::CompleteSwitch { name },
-            false => MirrorChange::Remove { name },
-        };
-        self.node.change_mirrors(change, clock::now() + COMMAND_TIMEOUT).await?;
+        self.node.change_mirrors(MirrorChange::CompleteSwitch { name }, clock::now() + COMMAND_TIMEOUT).await?;
         tracing::info!(
             sync = self.name,
             "switchover complete; this cluster accepts writes, and the old source mirrors it"
@@ -244,7 +240,7 @@ impl SyncRunner {
             }
         }
         tracing::warn!(sync = name, reason, "switchover failed; the mirror follows its source again");
-        self.node.set_failed_switch(&name, Some(format!("{outcome}: {reason}")));
+        self.node.syncs().set_failed_switch(&name, Some(format!("{outcome}: {reason}")));
         // Only a pause clears the switching state, and a pause stops this runner, so another task must resume the mirror.
         let inputs = (self.node.clone(), name);
         let resume = Task::restarting("switchover rollback", inputs, |(node, name)| pause_and_resume(node, name));
@@ -277,13 +273,7 @@ async fn remove_fence(source: &Source, reverse: &ReverseMirror) -> Result<Phase,
     if phase != Phase::Fenced {
         return Ok(phase);
     }
-    match source.client.remove_paused_sync(&reverse.name).await {
-        // A source on an earlier release can't remove a sync on the condition that it is paused.
-        Err(error) if error.code() == Some(Code::BadRequest) => {
-            source.client.remove_sync(&reverse.name).await.map(drop)?;
-        }
-        removed => removed?,
-    }
+    source.client.remove_paused_sync(&reverse.name).await?;
     Ok(Phase::Open)
 }
 

@@ -37,7 +37,7 @@ async fn start_node(dir: &std::path::Path) -> Node {
     };
     let node = Node::open(&config, Arc::new(Network::new().endpoint("n1"))).unwrap();
     Box::pin(node.start(&config, &Metrics::new())).await.unwrap();
-    until("the newest format level", async || node.require_level(Level::NEWEST).is_ok()).await;
+    until("the newest format level", async || node.status().levels.level == Level::NEWEST).await;
     node
 }
 

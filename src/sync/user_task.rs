@@ -36,7 +36,7 @@ pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCo
         if let Some(why) = problem.as_ref().filter(|_| problem != reported) {
             tracing::warn!(sync = name, why, "a mirror can't copy users");
         }
-        node.set_user_copy_problem(&name, problem.clone());
+        node.syncs().set_user_copy_problem(&name, problem.clone());
         let pause = if problem.is_some() { RETRY_PAUSE_MAX } else { PASS_INTERVAL };
         reported = problem;
         tokio::time::sleep(pause).await;

@@ -1,7 +1,7 @@
 //! Removes what may be secret from the documents of a support bundle.
 //!
-//! Nodes already leave secrets out of these responses. This is a second pass, which also covers older versions and the
-//! errors of libraries. State hashes are replaced too, because the difference between two hashes could confirm a guess
+//! Nodes already leave secrets out of these responses. This is a second pass, which also covers the errors of
+//! libraries. State hashes are replaced too, because the difference between two hashes could confirm a guess
 //! of a stored value.
 
 use std::collections::HashMap;

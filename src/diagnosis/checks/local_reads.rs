@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::voters;
 use crate::diagnosis::report::{MemberReport, Warning};
-use crate::state::Level;
 use crate::wire::{ClusterReply, MemberInfo};
 
 fn flag(reports: &BTreeMap<u64, MemberReport>, member: &MemberInfo, key: &str) -> Option<bool> {
@@ -25,14 +24,8 @@ pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberRepo
     let voters = voters(cluster);
     let lacking = voters.iter().filter(|voter| flag(reports, voter, "read_leases") == Some(false));
     let names = lacking.map(|voter| voter.name.as_str()).collect::<Vec<_>>().join(", ");
-    let level = reports.values().filter_map(|report| Some(report.status.format.as_ref()?.level)).max();
     let (code, condition) = if !names.is_empty() {
         ("read_leases_missing", format!("under a leader with --read-leases; add --read-leases to {names}"))
-    } else if level.is_some_and(|level| level < Level::LOCAL_READS.get()) {
-        (
-            "local_reads_unavailable",
-            format!("from format level {} on; see 'quorate level raise --help'", Level::LOCAL_READS),
-        )
     } else if voters.len() == 1 && cluster.members.len() > 1 {
         ("local_reads_unavailable", "with at least two voters; promote a learner".to_owned())
     } else {

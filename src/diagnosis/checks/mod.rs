@@ -203,7 +203,7 @@ fn warn_of_unreachable(
     }
 }
 
-/// Members of an earlier release are missing from the alarm, so their settings are compared here.
+/// Compares the settings here too, because the alarm covers only the members that reach each other.
 fn security_warning(reports: &BTreeMap<u64, MemberReport>, alarms: &mut UnreportedAlarms<'_>) -> Option<Warning> {
     let mut members = BTreeMap::new();
     for report in reports.values() {
@@ -278,13 +278,7 @@ fn timers_with(election_min_ms: u64) -> crate::raft::Timers {
 
 /// The longest round trip that a node's timers are meant for.
 pub(crate) fn suitable_rtt(timers: &Timers) -> Duration {
-    let reported = Duration::from_millis(timers.election_min_ms);
-    let current = timers_with(timers.election_min_ms);
-    // Only an older release has shorter timers, and its timeouts do not follow the measured round trip.
-    if reported < current.election_min {
-        return Duration::from_millis(timers.election_min_ms / ELECTION_PER_RTT);
-    }
-    current.suitable_rtt()
+    timers_with(timers.election_min_ms).suitable_rtt()
 }
 
 fn warn_of_timers(

@@ -4,9 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use crate::backup::target::folder_of;
 use crate::diagnosis::report::{MemberReport, Warning};
-use crate::state::Level;
 use crate::types::HostPort;
 use crate::wire::{BackupsReply, ClusterReply, MemberInfo};
 
@@ -27,12 +25,6 @@ pub(super) fn warnings(
     }
     warnings.extend(unknown_archives(backups));
     let Some(BackupsReply { backups: targets }) = backups else { return warnings };
-    let levels = own().filter(|(_, report)| report.status.has_state());
-    let level = levels.filter_map(|(_, report)| Some(report.status.format.as_ref()?.level)).max();
-    if level.is_some_and(|level| level < Level::BACKUP_DIRECTORIES.get()) {
-        let directories = targets.iter().filter(|target| folder_of(&target.url).is_some());
-        warnings.extend(directories.map(|target| unchecked_directory(&target.name)));
-    }
     let configured = settings.iter().filter_map(|report| report.settings.get("backup")?.as_array()).flatten();
     let mut blocks: Vec<(&str, &Value)> =
         configured.filter_map(|block| Some((block["name"].as_str()?, block))).collect();
@@ -56,15 +48,6 @@ fn no_retention(name: &str) -> Warning {
          keep.window=7d', or set keep.window in its [[backup]] block"
     );
     Warning::new("no_retention", text)
-}
-
-fn unchecked_directory(name: &str) -> Warning {
-    let text = format!(
-        "the backup target {name} is a directory, and below format level {} a member without its mount archives to the \
-         local disk unnoticed; upgrade all members, and run 'quorate level raise'",
-        Level::BACKUP_DIRECTORIES.get()
-    );
-    Warning::new("backup_directory_unchecked", text)
 }
 
 /// Warns where the state of the archives could not be read, so that "no warnings" does not vouch for them.

@@ -166,7 +166,7 @@ fn the_default_timers_suit_100_ms_and_others_a_tenth_of_their_election_timeout()
             json!({"heartbeat_ms": 50, "election_min_ms": election_min_ms, "election_max_ms": 2 * election_min_ms});
         suitable_rtt(&serde_json::from_value(timers).unwrap()).as_millis()
     };
-    assert_eq!([150, 500, 3_000].map(suitable), [15, 100, 300]);
+    assert_eq!([500, 3_000].map(suitable), [100, 300]);
 }
 
 #[test]
@@ -198,7 +198,6 @@ fn upgrade_warning(programs: [(&str, Option<u8>); 3], third_answers: bool) -> Op
 
 #[test]
 fn the_upgrade_warning_names_the_version_of_each_member() {
-    let first = ("0.1.0", None);
     let second = ("0.1.0", Some(8));
     let current = ("0.2.0+abc1234", Some(9));
     assert_eq!(
@@ -206,8 +205,6 @@ fn the_upgrade_warning_names_the_version_of_each_member() {
         "the members run different versions: 0.1.0 (format level 8) on n2; 0.2.0 (commit abc1234, format level 9) on \
          n1, n3; finish the rolling upgrade or downgrade"
     );
-    let releases = upgrade_warning([first, first, second], true).unwrap();
-    assert!(releases.contains("0.1.0 (format level 1) on n1, n2; 0.1.0 (format level 8) on n3"), "{releases}");
     let commits = upgrade_warning([current, current, ("0.2.0+def5678", Some(9))], true).unwrap();
     assert!(commits.contains("(commit def5678, format level 9) on n3"), "{commits}");
     assert_eq!(upgrade_warning([current; 3], true), None);
@@ -240,30 +237,27 @@ fn local_reads_need_read_leases_on_every_voter() {
 }
 
 /// Every member has both flags. The third is a distant learner.
-fn diagnose_readers(has_two_voters: bool, level: u8) -> Diagnosis {
+fn diagnose_readers(has_two_voters: bool) -> Diagnosis {
     let rows = [("a", "", true, 1.0, 0), ("b", "", has_two_voters, 1.0, 0), ("c", "", false, 1.0, 0)];
     let (cluster, mut reports) = cluster_of(&rows, |from, to| if from.max(to) == 2 { 70.0 } else { 2.0 });
     for report in reports.values_mut() {
         report.settings =
             serde_json::from_value(json!({"settings": {"local_reads": true, "read_leases": true}})).unwrap();
-        report.status.format =
-            serde_json::from_value(json!({"level": level, "newest": 10, "held_back_by": []})).unwrap();
     }
     diagnose(&cluster, &reports)
 }
 
 #[test]
-fn local_reads_need_format_level_10_and_two_voters() {
+fn local_reads_need_two_voters() {
     let code = "local_reads_unavailable";
-    assert!(text(&diagnose_readers(true, 9), code).contains("from format level 10 on"));
-    assert!(text(&diagnose_readers(false, 10), code).contains("at least two voters"));
-    assert!(!codes(&diagnose_readers(true, 10)).contains(&code));
+    assert!(text(&diagnose_readers(false), code).contains("at least two voters"));
+    assert!(!codes(&diagnose_readers(true)).contains(&code));
 }
 
 #[test]
 fn the_commit_estimate_includes_the_slowest_reader() {
-    assert_eq!(diagnose_readers(true, 10).members[0].commit_ms, Some(71.0));
-    assert_eq!(diagnose_readers(false, 10).members[0].commit_ms, Some(1.0));
+    assert_eq!(diagnose_readers(true).members[0].commit_ms, Some(71.0));
+    assert_eq!(diagnose_readers(false).members[0].commit_ms, Some(1.0));
 }
 
 #[test]

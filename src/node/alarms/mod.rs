@@ -225,8 +225,9 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     let matters = auth.is_required() || auth.is_exposed() || !(url.is_empty() || is_local(url));
     // A node that waits for its first snapshot does not know yet whether authentication is enabled.
     let loaded = context.started().filter(|raft| !raft.integrity().is_unloaded());
-    let has_state = loaded.is_some_and(|raft| !raft.committed_roster().members.is_empty());
-    (matters && has_state && !auth.is_enabled_locally()).then(|| ("clients".into(), cause()))
+    let is_disabled =
+        loaded.is_some_and(|raft| !raft.committed_roster().members.is_empty() && !raft.users().borrow().auth_enabled());
+    (matters && is_disabled).then(|| ("clients".into(), cause()))
 }
 
 /// The alarm for an audit log that can't be written.

@@ -30,7 +30,6 @@ use crate::backup::protection::Protection;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::redacted;
 use crate::clock::{self, Instant};
-use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
 use crate::node::request::WriteError;
 use crate::state::command::Operation;
@@ -116,7 +115,7 @@ pub enum BackupChange {
 pub struct BackupChangeOptions {
     /// Run all checks, but change nothing.
     pub dry_run: bool,
-    /// Make the change even if the store is unusable or a member does not respond.
+    /// Make the change even if the store is unusable.
     pub force: bool,
 }
 
@@ -454,14 +453,13 @@ impl Archiving {
     /// Adds, changes or removes a declared backup target, and waits until this node has applied that.
     pub(in crate::node) async fn change_targets(
         &self,
-        context: &Context,
         submitter: &Submitter,
         change: BackupChange,
         options: BackupChangeOptions,
         deadline: Instant,
     ) -> Result<BackupChangeResult, BackupError> {
-        // Learn the targets in the peers' configurations, and whether the peers support declarations at all.
-        let silent = status_exchange::poll_peers(self).await;
+        // Learn the targets in the peers' configurations.
+        status_exchange::poll_peers(self).await;
         // Catch up with declarations that were just made through another node.
         self.0.peers.raft.read_barrier(deadline).await.map_err(|error| BackupError::NotReady(error.to_string()))?;
         let (command, declaration) = self.command(change)?;
@@ -485,14 +483,6 @@ impl Archiving {
                 check_plaintext(self, &settings, found)?;
             }
             changed.warnings.extend(warnings(&settings, changed.tried.as_ref()));
-        }
-        if !silent.is_empty() && !options.force {
-            let names: Vec<String> = silent.iter().map(|id| context.find_member(*id).name).collect();
-            return Err(BackupError::Conflict(format!(
-                "{} did not answer, and a member of an older version would stop at this command. Try again once all \
-                 members respond, or use force if all of them run this version",
-                names.join(", ")
-            )));
         }
         if !options.dry_run {
             submitter.command(Operation::Target(command), deadline).await?;

@@ -118,9 +118,6 @@ impl Directories {
 
     async fn compare(&self, repository: &Repository) -> Result<Comparison, String> {
         let has_marker = marker::is_present(repository).await.map_err(|error| error.to_string())?;
-        if !self.can_record() {
-            return Ok(if has_marker { Comparison::Usable(DirectoryGuard { id: None }) } else { Comparison::New });
-        }
         let found = DirectoryId::read(repository).await.map_err(|error| error.to_string())?.filter(|_| has_marker);
         let replaces = found.is_some_and(|found| found.replaces_at(clock::wall()));
         let reader = self.raft.reader();
@@ -141,11 +138,6 @@ impl Directories {
         compared.map_err(|error| format!("this node can't read its state: {error}"))
     }
 
-    /// Whether the cluster has the level for records, or was bootstrapped with it and will raise it at once.
-    fn can_record(&self) -> bool {
-        self.context.local.directory().level().max(*self.raft.levels().borrow()) >= Level::BACKUP_DIRECTORIES
-    }
-
     fn waits_for_others(&self, created_at: Instant) -> bool {
         created_at.elapsed() < SHARING_WAIT && self.raft.roster().members.len() > 1
     }
@@ -154,9 +146,6 @@ impl Directories {
     async fn initialize(&self, repository: &Repository) -> Result<bool, String> {
         if probe::probe(repository).await.map_err(|error| error.to_string())?.made {
             tracing::info!(url = repository.url(), "created a new backup repository");
-        }
-        if !self.can_record() {
-            return Ok(false);
         }
         match repository.create(ID_FILE, DirectoryId::first().encode()).await {
             Ok(()) => Ok(true),
@@ -173,11 +162,8 @@ impl Directories {
         self.in_node_runtime(async move { raft.read_barrier(clock::now() + REQUEST_TIMEOUT).await.is_ok() }).await
     }
 
-    /// Proposes the id, once a new cluster has raised its level. The next comparison shows the outcome.
+    /// Proposes the id. The next comparison shows the outcome.
     async fn record(&self, repository: &Repository, id: u64, replaces: bool) {
-        if *self.raft.levels().borrow() < Level::BACKUP_DIRECTORIES {
-            return;
-        }
         let submitter = self.submitter.clone();
         let operation =
             Operation::BackupDirectory(BackupDirectory { url: address::normal(repository.url()), id, replaces });

@@ -324,11 +324,7 @@ impl Archiving {
     }
 
     /// Records a peer's status, and selects the archiving nodes again.
-    fn receive_status(&self, from: NodeId, mut reported: PeerStatus) {
-        // Earlier releases hash the URL without normalizing it.
-        for target in &mut reported.targets {
-            target.url_hash = target::url_hash(&target.url);
-        }
+    fn receive_status(&self, from: NodeId, reported: PeerStatus) {
         let wanted = reported.wanted;
         self.0.received.lock().insert(from, ReceivedStatus { at: clock::now(), reported });
         self.request_upload(wanted);

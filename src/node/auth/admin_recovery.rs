@@ -14,21 +14,17 @@ use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::AuthState;
-use crate::audit::{AuditLog, Record};
+use crate::audit::Record;
 use crate::clock::{self, Instant};
 use crate::encryption::DataFile;
 use crate::host;
 use crate::host::tasks::Task;
-use crate::node::cluster::format_level::FormatLevel;
-use crate::node::context::Context;
-use crate::node::kv::submit::Submitter;
+use crate::node::Node;
 use crate::node::request::WriteError;
 use crate::state::{ADMIN_ROLE, Token, UserChange};
 use crate::types::WallTime;
@@ -157,27 +153,18 @@ fn next_request(data_dir: &Path) -> Option<(RequestFiles, io::Result<Request>)> 
     })
 }
 
-/// The task that serves the requests of `quorate auth recover`.
-pub(in crate::node) struct AdminRecovery {
-    pub(in crate::node) context: Arc<Context>,
-    pub(in crate::node) auth: Arc<AuthState>,
-    pub(in crate::node) level: Arc<FormatLevel>,
-    pub(in crate::node) submitter: Submitter,
-    pub(in crate::node) audit: Option<AuditLog>,
-}
-
-impl AdminRecovery {
-    /// Serves requests until the node stops.
-    pub(in crate::node) fn spawn(self, data_dir: PathBuf) {
-        let context = self.context.clone();
-        let inputs = (Arc::new(self), data_dir, context.tasks.stopping().clone());
-        context.tasks.spawn(Task::restarting("auth recover", inputs, |(recovery, data_dir, stopping)| async move {
+impl Node {
+    /// Serves the requests of `quorate auth recover` until the node stops. Call it once, after [`Self::start`].
+    pub(crate) fn serve_admin_recovery(&self, data_dir: PathBuf) {
+        let context = &self.0.context;
+        let inputs = (self.clone(), data_dir, context.tasks.stopping().clone());
+        context.tasks.spawn(Task::restarting("auth recover", inputs, |(node, data_dir, stopping)| async move {
             while stopping.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
                 let data_dir = data_dir.clone();
                 let Ok(Some((files, request))) = host::blocking(move || next_request(&data_dir)).await else {
                     continue;
                 };
-                let Some(result) = stopping.run_until_cancelled(recovery.handle_recovery(request)).await else {
+                let Some(result) = stopping.run_until_cancelled(node.handle_recovery(request)).await else {
                     return;
                 };
                 if let Ok(Err(error)) = host::blocking(move || files.write_result(&result)).await {
@@ -211,7 +198,7 @@ impl AdminRecovery {
     }
 
     async fn record_recovery(&self, record: Record) {
-        if let Some(audit) = &self.audit {
+        if let Some(audit) = self.audit_log() {
             audit.append(record, true).await;
         }
     }
@@ -223,7 +210,7 @@ impl AdminRecovery {
         }
         let deadline = clock::now() + left;
         self.await_quorum(deadline).await?;
-        let users = self.auth.users();
+        let users = self.users();
         let name = &request.token.user;
         if !users.auth_enabled() {
             return Err(RecoveryError::Refused("authentication is disabled, so no token is needed".to_owned()));
@@ -237,24 +224,17 @@ impl AdminRecovery {
             }
             None => {
                 let roles = Some(vec![ADMIN_ROLE.to_owned()]);
-                self.auth
-                    .change_users(
-                        &self.submitter,
-                        &self.level,
-                        UserChange::SetUser { name: name.clone(), roles, password: None },
-                        deadline,
-                    )
-                    .await?;
+                self.change_users(UserChange::SetUser { name: name.clone(), roles, password: None }, deadline).await?;
             }
         }
-        let note = format!("created by 'quorate auth recover' on {}", self.context.member.name);
+        let note = format!("created by 'quorate auth recover' on {}", self.0.context.member.name);
         let change = UserChange::AddToken { id: request.id.clone(), token: Token { note, ..request.token.clone() } };
-        Ok(self.auth.change_users(&self.submitter, &self.level, change, deadline).await?)
+        Ok(self.change_users(change, deadline).await?)
     }
 
     /// Waits until this node has applied everything that was committed.
     async fn await_quorum(&self, deadline: Instant) -> Result<(), RecoveryError> {
-        while let Err(why) = self.context.ready(deadline).await {
+        while let Err(why) = self.0.context.ready(deadline).await {
             if clock::now() + RETRY_PAUSE >= deadline {
                 return Err(RecoveryError::Unavailable(format!("the node is not ready: {why}; nothing was changed")));
             }

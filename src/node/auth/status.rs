@@ -173,7 +173,9 @@ impl AuthState {
             return Ok(());
         }
         let deadline = deadline.min(clock::now() + self.context.timers.election_max);
-        Box::pin(self.catch_up(deadline)).await;
+        if let Some(raft) = self.context.started() {
+            let _ = Box::pin(raft.read_barrier(deadline)).await;
+        }
         self.auth_enabled(deadline).await?;
         self.check_permissions_current()
     }

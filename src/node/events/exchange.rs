@@ -1,6 +1,4 @@
 //! Copies events between the members: after a new event, and before a listing. An idle cluster sends nothing.
-//!
-//! A member of an earlier release has no events, and is never sent any.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,9 +7,7 @@ use futures::future::join_all;
 
 use super::log::{ClusterEvent, EventLog};
 use crate::clock::{self, Instant};
-use crate::node::cluster::probes::known_level;
 use crate::node::peer_query::PeerQueries;
-use crate::state::Level;
 
 /// How long a member may take to respond, unless the minimum election timeout is longer.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
@@ -57,15 +53,7 @@ impl EventExchange {
         let timeout = queries.peers.timers.election_min.max(TIMEOUT_MIN);
         let mut others = raft.roster().members;
         others.retain(|id, member| *id != raft.id() && !member.is_unstarted());
-        let may_be_older = raft.reader().applied().level < Level::EVENTS;
         let exchanges = others.into_iter().map(|(id, member)| async move {
-            if may_be_older {
-                match known_level(&*queries.peers.transport, &member.peer_addr, clock::now() + timeout).await {
-                    None => return Some(member.name),
-                    Some(level) if level < Level::EVENTS => return None,
-                    Some(_) => {}
-                }
-            }
             let Some(reply) = queries.offer_events(id, self.log.first_offer(), clock::now() + timeout).await else {
                 return Some(member.name);
             };

@@ -20,7 +20,7 @@ impl Node {
     }
 
     /// Delays a write while it could get a revision that was issued before a rollback.
-    pub(super) async fn await_rollback_check(&self, deadline: Instant) -> Result<(), WriteError> {
+    pub(in crate::node) async fn await_rollback_check(&self, deadline: Instant) -> Result<(), WriteError> {
         let is_starting = || self.0.context.started().is_some();
         while self.0.archiving.get().map_or_else(is_starting, Archiving::awaits_rollback_check) {
             if clock::now() + ROLLBACK_CHECK_POLL >= deadline {
@@ -50,7 +50,7 @@ impl Node {
         deadline: Instant,
     ) -> Result<BackupChangeResult, BackupError> {
         let archiving = self.archiving().map_err(BackupError::NotReady)?;
-        archiving.change_targets(&self.0.context, &self.1, change, options, deadline).await
+        archiving.change_targets(&self.1, change, options, deadline).await
     }
 
     /// Requests a full backup to the target of this name, and returns the node that will upload it.

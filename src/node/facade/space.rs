@@ -16,11 +16,6 @@ fn is_store_full(alarm: &Alarm) -> bool {
 }
 
 impl Node {
-    /// Sets the quota of the whole store in the background. Call it once, after [`Self::start`].
-    pub(crate) fn declare_store_quota(&self, limit_bytes: u64) {
-        self.0.quotas.spawn_declaration(self.1.clone(), limit_bytes);
-    }
-
     /// Whether `NOSPACE` is active on this member.
     pub(crate) fn has_no_space(&self) -> bool {
         self.0.context.no_space.is_active(&self.local_quotas()) || self.local_alarms().iter().any(is_store_full)

@@ -19,13 +19,10 @@ use futures::future::join_all;
 
 use super::feed_hold::{self, HoldSpace};
 use super::read::barrier_error;
-use super::submit::Submitter;
 use crate::clock::{self, Instant, SteadyClock};
 use crate::host;
 use crate::host::tasks::Task;
-use crate::node::cluster::format_level::FormatLevel;
-use crate::node::cluster::probes::Prober;
-use crate::node::context::Context;
+use crate::node::Node;
 use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::RaftNode;
@@ -119,84 +116,55 @@ impl ManualCompaction {
     }
 }
 
-/// Compacts the history, on request and automatically.
-pub(in crate::node) struct Compactor {
-    context: Arc<Context>,
-    level: Arc<FormatLevel>,
-    prober: Arc<Prober>,
-    manual: Arc<ManualCompaction>,
-}
-
-impl Compactor {
-    pub(in crate::node) fn new(
-        context: Arc<Context>,
-        level: Arc<FormatLevel>,
-        prober: Arc<Prober>,
-        manual: Arc<ManualCompaction>,
-    ) -> Self {
-        Self { context, level, prober, manual }
-    }
-
-    /// Fails once a requested compaction has passed the revision of a pinned view.
-    pub(in crate::node) fn check_pinned(&self, requested: Revision) -> Result<(), ReadError> {
-        let oldest = self.context.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
-        let manual = Revision::new(self.manual.0.load(Ordering::Relaxed));
+impl Node {
+    /// Checks that a view at this revision may stay pinned. A pinned view keeps disk space from being freed.
+    ///
+    /// # Errors
+    /// [`ReadError::Compacted`] once a requested compaction has passed the revision.
+    pub fn check_pinned(&self, requested: Revision) -> Result<(), ReadError> {
+        let oldest = self.0.context.raft().map_err(ReadError::NotReady)?.reader().applied().compacted;
+        let manual = Revision::new(self.0.compactions.0.load(Ordering::Relaxed));
         if requested < oldest.min(manual) { Err(ReadError::Compacted { requested, oldest }) } else { Ok(()) }
     }
 
     /// Compacts the history below a revision, notifies the other members, and returns the oldest revision. That is
     /// lower than `revision` while a feed holds the history.
-    pub(in crate::node) async fn compact(
-        &self,
-        submitter: &Submitter,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<Revision, WriteError> {
-        match self.compact_once(submitter, revision, deadline).await {
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn compact(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        match self.compact_once(revision, deadline).await {
             Err(WriteError::Rejected(Rejection::Compacted { oldest, .. })) => Ok(oldest),
             outcome => outcome,
         }
     }
 
     /// Like [`Self::compact`], but a revision that is already compacted is [`Rejection::Compacted`].
-    pub(in crate::node) async fn compact_once(
-        &self,
-        submitter: &Submitter,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<Revision, WriteError> {
-        let outcome = self.propose(submitter, revision, deadline).await;
+    pub(crate) async fn compact_once(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        let outcome = self.propose_compaction(revision, deadline).await;
         // Even if the revision was already compacted automatically, the request ends the streamed listings below it.
         if matches!(outcome, Ok(_) | Err(WriteError::Rejected(Rejection::Compacted { .. }))) {
-            self.announce(revision, deadline).await;
+            self.announce_compaction(revision, deadline).await;
         }
         outcome
     }
 
-    async fn announce(&self, revision: Revision, deadline: Instant) {
-        self.manual.0.fetch_max(revision.get(), Ordering::Relaxed);
-        // Below this level a member may not understand the notice.
-        if self.level.require(Level::COMPACTION).is_ok()
-            && let (Some(raft), Some(identity)) = (self.context.started(), self.context.local.identity())
-        {
+    async fn announce_compaction(&self, revision: Revision, deadline: Instant) {
+        self.0.compactions.0.fetch_max(revision.get(), Ordering::Relaxed);
+        if let (Some(raft), Some(identity)) = (self.0.context.started(), self.0.context.local.identity()) {
             let notice = ManualCompaction::notice(identity.cluster, revision.get());
-            let deadline = deadline.min(clock::now() + self.context.timers.election_min);
+            let deadline = deadline.min(clock::now() + self.0.context.timers.election_min);
             let mut others = raft.roster().members;
             others.remove(&raft.id());
             let calls = others.values().map(|member| {
-                self.context.transport.call(&member.peer_addr, Channel::Control, notice.clone(), deadline)
+                self.0.context.transport.call(&member.peer_addr, Channel::Control, notice.clone(), deadline)
             });
             join_all(calls).await;
         }
     }
 
-    async fn propose(
-        &self,
-        submitter: &Submitter,
-        revision: Revision,
-        deadline: Instant,
-    ) -> Result<Revision, WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
+    async fn propose_compaction(&self, revision: Revision, deadline: Instant) -> Result<Revision, WriteError> {
+        let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
         let applied = raft.reader().applied();
         if revision <= applied.compacted {
             return match applied.compacted {
@@ -204,22 +172,19 @@ impl Compactor {
                 oldest => Err(Rejection::Compacted { requested: revision, oldest }.into()),
             };
         }
-        if applied.level < Level::COMPACTION || applied.mirrors.iter().any(|(_, sync)| sync.is_feed()) {
-            // Reject a future revision before the format level is raised, or a feed lowers the revision.
+        if applied.mirrors.iter().any(|(_, sync)| sync.is_feed()) {
+            // Reject a future revision before a feed lowers it.
             raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
             let newest = raft.reader().applied().revision;
             if revision > newest {
                 return Err(Rejection::NotWritten { requested: revision, newest }.into());
             }
         }
-        if applied.level < Level::COMPACTION {
-            self.level.raise(submitter, Level::COMPACTION, deadline).await?;
-        }
-        let allowed = self.allowed(raft, revision);
+        let allowed = self.compaction_limit(raft, revision);
         if allowed < revision && allowed <= applied.compacted {
             return Ok(applied.compacted);
         }
-        match submitter.command(Operation::Compact(allowed), deadline).await {
+        match self.1.command(Operation::Compact(allowed), deadline).await {
             Err(WriteError::Rejected(Rejection::Compacted { oldest, .. })) if oldest < revision => return Ok(oldest),
             outcome => outcome?,
         }
@@ -229,28 +194,24 @@ impl Compactor {
     }
 
     /// How far the feeds allow a compaction to `revision` to go now.
-    fn allowed(&self, raft: &RaftNode, revision: Revision) -> Revision {
+    fn compaction_limit(&self, raft: &RaftNode, revision: Revision) -> Revision {
         let voters = raft.storing_roster().voters;
         let report = |id: &_| match *id == raft.id() {
             true => Some(raft.disk().report()),
-            false => self.prober.recent_reply(*id).map(|reply| reply.disk),
+            false => self.0.prober.recent_reply(*id).map(|reply| reply.disk),
         };
         let disk_bytes = raft.disk().usage().map(|usage| usage.space.size);
         let space = HoldSpace::new(disk_bytes, voters.len(), voters.iter().filter_map(report));
-        let cluster = self.context.local.identity().map(|identity| identity.cluster);
+        let cluster = self.0.context.local.identity().map(|identity| identity.cluster);
         feed_hold::oldest_needed(&raft.reader().applied(), cluster, space).map_or(revision, |held| held.min(revision))
     }
 
-    /// Spawns the task that compacts the history while this node is the leader.
-    pub(in crate::node) fn spawn_auto_compaction(
-        self: &Arc<Self>,
-        submitter: Submitter,
-        history: History,
-        data_dir: PathBuf,
-    ) {
-        let Some(raft) = self.context.started().cloned() else { return };
-        let inputs = (Arc::clone(self), raft, submitter, data_dir);
-        let work = Task::restarting("compaction", inputs, move |(compactor, raft, submitter, data_dir)| async move {
+    /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
+    /// all history is kept.
+    pub fn start_auto_compaction(&self, history: History, data_dir: PathBuf) {
+        let Some(raft) = self.0.context.started().cloned() else { return };
+        let inputs = (self.clone(), raft, data_dir);
+        let work = Task::restarting("compaction", inputs, move |(node, raft, data_dir)| async move {
             let mut steady = SteadyClock::default();
             steady.read(raft.clocks().stamp());
             let mut retained = Revision::ZERO;
@@ -266,19 +227,19 @@ impl Compactor {
                         RetentionInput { applied: &applied, now: steady.read(raft.clocks().stamp()), disk_bytes };
                     retained = history.compact_to(&input).unwrap_or_default();
                 }
-                let requested = Revision::new(compactor.manual.0.load(Ordering::Relaxed));
+                let requested = Revision::new(node.0.compactions.0.load(Ordering::Relaxed));
                 let wanted = retained.max(requested).min(applied.revision);
-                let is_pending = raft.leads() && applied.level >= Level::COMPACTION && wanted > applied.compacted;
-                if !is_pending || compactor.allowed(&raft, wanted) <= applied.compacted {
+                let is_pending = raft.leads() && wanted > applied.compacted;
+                if !is_pending || node.compaction_limit(&raft, wanted) <= applied.compacted {
                     continue;
                 }
-                match compactor.propose(&submitter, wanted, clock::now() + TIMEOUT).await {
+                match node.propose_compaction(wanted, clock::now() + TIMEOUT).await {
                     Ok(oldest) => tracing::debug!(revision = oldest.get(), "history compacted"),
                     Err(error) => tracing::debug!(%error, "automatic compaction failed"),
                 }
             }
         });
-        self.context.tasks.spawn_until_stopped(work);
+        self.0.context.tasks.spawn_until_stopped(work);
     }
 }
 

@@ -1,7 +1,7 @@
 //! How much history is kept for the changes that feeds have yet to deliver.
 //!
 //! The hold lowers the revision of a compaction before it is proposed. So every member and every snapshot has the held
-//! changes, whatever its version, and they survive a restart and a failover.
+//! changes, and they survive a restart and a failover.
 //!
 //! A mirror holds nothing: its position is a revision of another cluster.
 

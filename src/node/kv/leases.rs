@@ -35,7 +35,7 @@ use crate::node::peer_call::Address as _;
 use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::rate_limit::RetryGate;
 use crate::state::command::Operation;
-use crate::state::{Expiry, Lease, Level};
+use crate::state::{Expiry, Lease};
 use crate::storage;
 use crate::transport::Transport;
 use crate::types::{ClusterId, InternalRevision, LeaseId, Term};
@@ -352,7 +352,7 @@ impl LeaseManager {
     ) -> Result<Option<ExpiredLeases>, String> {
         let raft = &self.raft;
         let term = self.raft.term();
-        if !raft.leads_responding_quorum() || raft.reader().applied().level < Level::LEASES {
+        if !raft.leads_responding_quorum() {
             // A leader that regains its quorum keeps its table, because a revocation that it has proposed may still
             // commit.
             let mut table = self.table.lock();
@@ -464,9 +464,11 @@ impl LeaseManager {
         ExpiredLeases { leases, term, internal_revision }: ExpiredLeases,
     ) {
         let deadline = clock::now() + TIMEOUT;
-        let propose =
-            |leases| submitter.command(Operation::Expire(Expiry { leases, term, turn: internal_revision }), deadline);
-        let outcomes = futures::future::join_all(self.expiry_commands(&leases).await.into_iter().map(propose)).await;
+        let propose = |lease| {
+            submitter
+                .command(Operation::Expire(Expiry { leases: vec![lease], term, turn: internal_revision }), deadline)
+        };
+        let outcomes = futures::future::join_all(self.expiry_batch(&leases).await.into_iter().map(propose)).await;
         if let Some(error) = outcomes.into_iter().find_map(Result::err) {
             tracing::debug!(%error, "can't revoke expired leases; retrying");
             tokio::time::sleep(RETRY_PAUSE).await;

@@ -22,8 +22,8 @@ use super::submit::Submitter;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::host::tasks::Task;
+use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
-use crate::node::cluster::format_level::FormatLevel;
 use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
 use crate::raft::RaftNode;
@@ -67,7 +67,6 @@ const HYSTERESIS_PERCENT: u64 = 2;
 /// Sets and removes quotas, and counts the data that existed before them.
 pub(in crate::node) struct QuotaManager {
     context: Arc<Context>,
-    level: Arc<FormatLevel>,
     /// Held while the bytes under a prefix are counted.
     counting: Mutex<()>,
     /// Whether the store's quota comes from etcd's setting, which operators expect to bound the history too.
@@ -75,8 +74,8 @@ pub(in crate::node) struct QuotaManager {
 }
 
 impl QuotaManager {
-    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
-        Self { context, level, counting: Mutex::default(), is_etcds: AtomicBool::new(false) }
+    pub(in crate::node) fn new(context: Arc<Context>) -> Self {
+        Self { context, counting: Mutex::default(), is_etcds: AtomicBool::new(false) }
     }
 
     /// The quotas in the state that this node has applied.
@@ -87,69 +86,6 @@ impl QuotaManager {
     /// The quotas that are nearly full.
     pub(in crate::node) fn nearly_full(&self) -> Vec<Quota> {
         self.local().iter().filter(|quota| quota.percent() >= NEARLY_FULL_PERCENT).collect()
-    }
-
-    /// A linearizable read of the quotas.
-    pub(in crate::node) async fn list(&self, deadline: Instant) -> Result<Quotas, ReadError> {
-        self.context.raft().map_err(ReadError::NotReady)?.read_barrier(deadline).await.map_err(barrier_error)?;
-        Ok(self.local())
-    }
-
-    /// Creates or changes a quota. Returns it once the existing data is counted, or at the deadline.
-    pub(in crate::node) async fn set(
-        &self,
-        submitter: &Submitter,
-        prefix: Bytes,
-        limit_bytes: u64,
-        force: bool,
-        deadline: Instant,
-    ) -> Result<Quota, WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        if raft.reader().applied().level < Level::QUOTAS {
-            // Reject the quota before the format level is raised, which can't be undone.
-            if !force {
-                let used_bytes = self.stored_bytes(prefix.clone(), deadline).await.map_err(WriteError::before)?;
-                if used_bytes > limit_bytes {
-                    return Err(Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes }.into());
-                }
-            }
-            self.level.raise(submitter, Level::QUOTAS, deadline).await?;
-        }
-        let mut declared = raft.quotas();
-        let change = QuotaChange::Set { prefix: prefix.clone(), limit_bytes, force };
-        submitter.command(Operation::Quota(change), deadline).await?;
-        let uncounted = Quota { prefix: prefix.clone(), limit_bytes, used_bytes: None };
-        if raft.read_barrier(deadline).await.is_err() {
-            return Ok(uncounted);
-        }
-        loop {
-            declared.borrow_and_update();
-            match self.local().get(&prefix) {
-                Some(quota) if quota.used_bytes.is_some() => return Ok(quota),
-                Some(_) => {}
-                None => return Err(self.why_gone(prefix, limit_bytes, deadline).await.into()),
-            }
-            if !matches!(tokio::time::timeout_at(deadline, declared.changed()).await, Ok(Ok(()))) {
-                return Ok(uncounted);
-            }
-        }
-    }
-
-    /// Spawns the task that sets the quota of the whole store from this node's settings. It does so once, so that
-    /// members with different settings do not compete, and an operator can change the limit without a restart.
-    pub(in crate::node) fn spawn_declaration(self: &Arc<Self>, submitter: Submitter, limit_bytes: u64) {
-        self.is_etcds.store(true, Ordering::Relaxed);
-        let inputs = (Arc::clone(self), submitter);
-        let work = Task::restarting("store quota", inputs, move |(manager, submitter)| async move {
-            while let Err(error) = manager.declare(&submitter, limit_bytes).await {
-                if let WriteError::Rejected(_) = error {
-                    return tracing::warn!(limit_bytes, %error, "can't set the quota of the store");
-                }
-                tracing::debug!(limit_bytes, %error, "the quota of the store is not set yet");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        });
-        self.context.tasks.spawn_until_stopped(work);
     }
 
     /// The leader's alarm for a history that would have filled etcd's quota. It rejects no write here.
@@ -163,54 +99,6 @@ impl QuotaManager {
                           the quota counts only live keys, so the history grows until the disk is full";
             (label(b""), Cause { name: AlarmName::QuotaHistory, since: None, detail, action })
         })
-    }
-
-    async fn declare(&self, submitter: &Submitter, limit_bytes: u64) -> Result<(), WriteError> {
-        let deadline = clock::now() + TIMEOUT;
-        let before = self.list(deadline).await.map_err(WriteError::before)?.get(b"").map(|quota| quota.limit_bytes);
-        if before != Some(limit_bytes) {
-            self.set(submitter, Bytes::new(), limit_bytes, true, deadline).await?;
-            tracing::info!(limit_bytes, before, "set the quota of the store");
-        }
-        Ok(())
-    }
-
-    /// Why a quota that was just set no longer exists: the data exceeds it, or it was removed.
-    async fn why_gone(&self, prefix: Bytes, limit_bytes: u64, deadline: Instant) -> Rejection {
-        match self.stored_bytes(prefix.clone(), deadline).await {
-            Ok(used_bytes) if used_bytes > limit_bytes => Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes },
-            Ok(_) | Err(_) => Rejection::NoSuchQuota { prefix },
-        }
-    }
-
-    /// Removes a quota, and returns its last status.
-    pub(in crate::node) async fn remove(
-        &self,
-        submitter: &Submitter,
-        prefix: Bytes,
-        deadline: Instant,
-    ) -> Result<Quota, WriteError> {
-        let quotas = self.list(deadline).await.map_err(WriteError::before)?;
-        let quota = quotas.get(&prefix).ok_or_else(|| Rejection::NoSuchQuota { prefix: prefix.clone() })?;
-        submitter.command(Operation::Quota(QuotaChange::Remove { prefix }), deadline).await?;
-        Ok(quota)
-    }
-
-    /// Counts the bytes of the keys and values under a prefix.
-    pub(in crate::node) async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
-        let late = || {
-            let why = "the stored bytes could not be counted within the deadline; allow more time with quorate-timeout";
-            ReadError::NotReady(why.into())
-        };
-        // Only one count runs at a time, because it keeps the disk busy.
-        let _turn = tokio::time::timeout_at(deadline, self.counting.lock()).await.map_err(|_| late())?;
-        let consistency = Consistency::Linearizable;
-        let min_revision = None;
-        let at_revision = None;
-        let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
-        let view = read(&self.context, options).await?.view;
-        let stopping = self.context.tasks.stopping().clone();
-        count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
     }
 
     /// Spawns the task that counts the existing data of new quotas while this node is the leader.
@@ -259,6 +147,116 @@ impl QuotaManager {
         };
         let change = QuotaChange::Count { prefix, since, bytes };
         submitter.command(Operation::Quota(change), clock::now() + TIMEOUT).await
+    }
+}
+
+impl Node {
+    /// A linearizable read of the quotas.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn quotas(&self, deadline: Instant) -> Result<Quotas, ReadError> {
+        self.0.context.raft().map_err(ReadError::NotReady)?.read_barrier(deadline).await.map_err(barrier_error)?;
+        Ok(self.local_quotas())
+    }
+
+    /// Creates or changes a quota. Returns it once the existing data is counted, or at the deadline.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. Without `force`, a limit below the size of the existing data is rejected. If counting ends
+    /// after the deadline, the rejection is only logged by the leader.
+    pub async fn set_quota(
+        &self,
+        prefix: Bytes,
+        limit_bytes: u64,
+        force: bool,
+        deadline: Instant,
+    ) -> Result<Quota, WriteError> {
+        let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
+        let mut declared = raft.quotas();
+        let change = QuotaChange::Set { prefix: prefix.clone(), limit_bytes, force };
+        self.1.command(Operation::Quota(change), deadline).await?;
+        let uncounted = Quota { prefix: prefix.clone(), limit_bytes, used_bytes: None };
+        if raft.read_barrier(deadline).await.is_err() {
+            return Ok(uncounted);
+        }
+        loop {
+            declared.borrow_and_update();
+            match self.local_quotas().get(&prefix) {
+                Some(quota) if quota.used_bytes.is_some() => return Ok(quota),
+                Some(_) => {}
+                None => return Err(self.why_quota_is_gone(prefix, limit_bytes, deadline).await.into()),
+            }
+            if !matches!(tokio::time::timeout_at(deadline, declared.changed()).await, Ok(Ok(()))) {
+                return Ok(uncounted);
+            }
+        }
+    }
+
+    /// Removes a quota, and returns its last status.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn remove_quota(&self, prefix: Bytes, deadline: Instant) -> Result<Quota, WriteError> {
+        let quotas = self.quotas(deadline).await.map_err(WriteError::before)?;
+        let quota = quotas.get(&prefix).ok_or_else(|| Rejection::NoSuchQuota { prefix: prefix.clone() })?;
+        self.1.command(Operation::Quota(QuotaChange::Remove { prefix }), deadline).await?;
+        Ok(quota)
+    }
+
+    /// Counts the bytes of the keys and values under a prefix. That takes about a second per million keys.
+    ///
+    /// # Errors
+    /// As [`Self::read`]; [`ReadError::NotReady`] if the deadline passes first.
+    pub async fn stored_bytes(&self, prefix: Bytes, deadline: Instant) -> Result<u64, ReadError> {
+        let late = || {
+            let why = "the stored bytes could not be counted within the deadline; allow more time with quorate-timeout";
+            ReadError::NotReady(why.into())
+        };
+        // Only one count runs at a time, because it keeps the disk busy.
+        let _turn = tokio::time::timeout_at(deadline, self.0.quotas.counting.lock()).await.map_err(|_| late())?;
+        let consistency = Consistency::Linearizable;
+        let min_revision = None;
+        let at_revision = None;
+        let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
+        let view = read(&self.0.context, options).await?.view;
+        let stopping = self.0.context.tasks.stopping().clone();
+        count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
+    }
+
+    /// Why a quota that was just set no longer exists: the data exceeds it, or it was removed.
+    async fn why_quota_is_gone(&self, prefix: Bytes, limit_bytes: u64, deadline: Instant) -> Rejection {
+        match self.stored_bytes(prefix.clone(), deadline).await {
+            Ok(used_bytes) if used_bytes > limit_bytes => Rejection::QuotaTooLow { prefix, limit_bytes, used_bytes },
+            Ok(_) | Err(_) => Rejection::NoSuchQuota { prefix },
+        }
+    }
+
+    /// Sets the quota of the whole store from this node's settings, in the background. Call it after [`Self::start`].
+    /// It sets it once, so that members with different settings do not compete, and an operator can change the limit
+    /// without a restart.
+    pub(crate) fn declare_store_quota(&self, limit_bytes: u64) {
+        self.0.quotas.is_etcds.store(true, Ordering::Relaxed);
+        let work = Task::restarting("store quota", self.clone(), move |node| async move {
+            while let Err(error) = node.set_store_quota(limit_bytes).await {
+                if let WriteError::Rejected(_) = error {
+                    return tracing::warn!(limit_bytes, %error, "can't set the quota of the store");
+                }
+                tracing::debug!(limit_bytes, %error, "the quota of the store is not set yet");
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+        });
+        self.0.context.tasks.spawn_until_stopped(work);
+    }
+
+    async fn set_store_quota(&self, limit_bytes: u64) -> Result<(), WriteError> {
+        let deadline = clock::now() + TIMEOUT;
+        let before = self.quotas(deadline).await.map_err(WriteError::before)?.get(b"").map(|quota| quota.limit_bytes);
+        if before != Some(limit_bytes) {
+            self.set_quota(Bytes::new(), limit_bytes, true, deadline).await?;
+            tracing::info!(limit_bytes, before, "set the quota of the store");
+        }
+        Ok(())
     }
 }
 

@@ -1,31 +1,19 @@
-//! Proposes a command for its caller, with the same authorization at every format level.
-//!
-//! From [`Level::CHECKED_APPLY`] on, the command carries the caller's credential and `apply` authorizes it. Below that
-//! level the log cannot hold a credential, so this node confirms that its state is current and runs the same checks
-//! before it proposes. It does so too below [`Level::OWN_CLAIMS`] for a transaction that reads a lock claim, which
-//! `apply` checks less strictly at those levels. A permission that is revoked between those checks and the commit does
-//! not stop the command.
+//! Proposes a command for its caller. The command carries the caller's credential, and `apply` authorizes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::sync::Mutex;
-
-use super::read::barrier_error;
 use super::space::SpaceCheck;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::alarms::no_space::Shortage;
 use crate::node::cluster::split_guard::is_client_write;
 use crate::node::context::Context;
-use crate::node::request::{ReadError, WriteError};
+use crate::node::request::WriteError;
 use crate::raft::{ProposeError, RaftNode};
 use crate::state::command::{Command, Operation};
-use crate::state::{
-    Applied, Denial, INLINE_COST_MAX, Level, LostValues, Principal, Rejection, Reply, ResponseUsage, StateView,
-};
-use crate::storage;
+use crate::state::{Applied, INLINE_COST_MAX, Level, LostValues, Principal, Rejection, Reply, StateView};
 use crate::types::{Revision, WallTime};
 
 /// How long a client should wait after a write was rejected because of overload.
@@ -36,8 +24,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub(in crate::node) struct Submitter {
     context: Arc<Context>,
     space: Arc<SpaceCheck>,
-    /// Each user's stored responses, counted here at format levels where `apply` enforces no per-user limit.
-    response_usage: Arc<Mutex<ResponseUsage>>,
     acknowledged: Arc<AtomicU64>,
     /// The caller that admin commands carry; `None` for the node's own commands.
     principal: Option<Arc<Principal>>,
@@ -46,8 +32,7 @@ pub(in crate::node) struct Submitter {
 impl Submitter {
     /// A submitter for the node's own commands.
     pub(in crate::node) fn new(context: Arc<Context>, space: SpaceCheck) -> Self {
-        let space = Arc::new(space);
-        Self { context, space, response_usage: Arc::default(), acknowledged: Arc::default(), principal: None }
+        Self { context, space: Arc::new(space), acknowledged: Arc::default(), principal: None }
     }
 
     /// The newest revision that a write through this node has returned. A follower may not have applied it yet.
@@ -67,17 +52,9 @@ impl Submitter {
         self.submit(command, deadline).await.map(drop)
     }
 
-    /// Authorizes and proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
+    /// Proposes a command, and waits for its outcome. [`Principal::System`] is always authorized.
     pub(super) async fn submit(&self, mut command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        if raft.reader().applied().level < Level::LARGE_TXNS && command.operation.is_large() {
-            // A member of an earlier release could not receive the entry, so it must not reach the log.
-            let level = Box::pin(current_state(raft, deadline)).await?.level;
-            let needed = Level::LARGE_TXNS;
-            if level < needed {
-                return Err(Rejection::LevelTooLow { level, needed }.into());
-            }
-        }
         // No other member would have the write. Signing in stays possible, so that the data can be saved.
         if self.context.is_log_missing.load(Ordering::Relaxed)
             && !matches!(command.operation, Operation::Users(_))
@@ -94,11 +71,7 @@ impl Submitter {
         if let Some(unreadable) = raft.integrity().corrupt_values().unreadable() {
             Box::pin(check_values(raft, unreadable, &command)).await?;
         }
-        let outcome = if needs_check_before_proposing(&raft.reader().applied(), &command) {
-            Box::pin(self.check_and_propose(raft, command, deadline)).await
-        } else {
-            self.propose(command, deadline).await
-        };
+        let outcome = self.propose(command, deadline).await;
         if let Err(WriteError::Rejected(Rejection::QuotaExceeded { prefix, .. })) = &outcome
             && prefix.is_empty()
             && let Some(in_flight) = in_flight
@@ -116,50 +89,6 @@ impl Submitter {
         }
     }
 
-    async fn check_and_propose(
-        &self,
-        raft: &RaftNode,
-        mut command: Command,
-        deadline: Instant,
-    ) -> Result<Reply, WriteError> {
-        let applied = current_state(raft, deadline).await?;
-        if applied.level >= command.authorized_at() {
-            return self.propose(command, deadline).await;
-        }
-        let view = raft.reader().view();
-        authorize(&view, &applied, &command).await?;
-        if applied.level >= Level::CHECKED_APPLY {
-            drop(view);
-            return self.propose(command, deadline).await;
-        }
-        if let Some(request) = &mut command.request {
-            // On a retry, use the key under which the first response was stored, so that `apply` finds that response at
-            // every format level.
-            match (view.stored_name(&applied.users, &command.principal, request), command.principal.user()) {
-                (Err(error), _) => return Err(unreadable(error)),
-                (Ok(Some(name)), _) => request.key = name,
-                (Ok(None), Some(user)) => self.check_response_share(raft, &view, user, deadline).await?,
-                (Ok(None), None) => {}
-            }
-        }
-        drop(view);
-        let logged = Command { principal: command.principal.clone().for_level(applied.level), ..command.clone() };
-        match self.propose(logged, deadline).await {
-            Err(WriteError::Rejected(Rejection::Denied(Denial::NotSignedIn))) => {
-                // The level may have been raised in between. Nothing was changed, so the command can be sent again.
-                if current_state(raft, deadline).await?.level < Level::CHECKED_APPLY {
-                    return Err(Rejection::Denied(Denial::NotSignedIn).into());
-                }
-                self.propose(command, deadline).await
-            }
-            Err(WriteError::Rejected(rejection)) => {
-                Err(raft.reader().applied().users.redact(&command.principal, rejection).into())
-            }
-            outcome => outcome,
-        }
-    }
-
-    /// Proposes a command without any check.
     async fn propose(&self, command: Command, deadline: Instant) -> Result<Reply, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
         self.context.resumed(raft, deadline).await.map_err(WriteError::before)?;
@@ -182,32 +111,6 @@ impl Submitter {
             self.acknowledged.fetch_max(reply.revision.get(), Ordering::AcqRel);
         }
         Ok(outcome?)
-    }
-
-    /// Rejects a request with a new idempotency key if the user has used up their share of the stored responses.
-    async fn check_response_share(
-        &self,
-        raft: &RaftNode,
-        view: &StateView,
-        user: &str,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
-        if !view.are_responses_nearly_full().map_err(unreadable)? {
-            return Ok(());
-        }
-        let check = async {
-            let mut usage = Arc::clone(&self.response_usage).lock_owned().await;
-            // Taken under the lock, so that the count never sees an older view after a newer one.
-            let view = raft.reader().view();
-            let user = user.to_owned();
-            let now = clock::wall();
-            host::blocking(move || usage.check(&view, &user, now)).await
-        };
-        match tokio::time::timeout_at(deadline, check).await {
-            Ok(Ok(checked)) => Ok(checked.map_err(unreadable)??),
-            Ok(Err(error)) => Err(WriteError::NotReady(format!("counting the stored responses failed: {error}"))),
-            Err(_) => Err(WriteError::NotReady("it is still counting the stored responses".to_owned())),
-        }
     }
 }
 
@@ -239,26 +142,5 @@ async fn authorize(view: &StateView, applied: &Applied, command: &Command) -> Re
     } else {
         view.authorize(&applied.users, command, now)
     };
-    Ok(checked.map_err(unreadable)??)
-}
-
-/// Whether `apply` would skip an authorization check for this command at the locally applied format level.
-fn needs_check_before_proposing(applied: &Applied, command: &Command) -> bool {
-    if applied.level >= command.authorized_at() || command.principal == Principal::System {
-        return false;
-    }
-    // `apply` always rejects an anonymous transaction once authentication is enabled. One with an idempotency key is
-    // still checked here, because the key may match a user's stored response.
-    let is_anonymous_txn = command.principal == Principal::Anonymous && command.operation.txn().is_some();
-    !is_anonymous_txn || command.request.is_some() && applied.users.users().next().is_some()
-}
-
-/// A state that includes every command acknowledged before this call.
-async fn current_state(raft: &RaftNode, deadline: Instant) -> Result<Arc<Applied>, WriteError> {
-    raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
-    Ok(raft.reader().applied())
-}
-
-fn unreadable(error: storage::Error) -> WriteError {
-    WriteError::before(ReadError::from(error))
+    Ok(checked.map_err(|error| WriteError::before(error.into()))??)
 }

@@ -6,85 +6,80 @@
 use std::sync::Arc;
 
 use super::read::barrier_error;
-use super::submit::Submitter;
 use crate::clock::Instant;
-use crate::node::cluster::format_level::FormatLevel;
-use crate::node::context::Context;
+use crate::node::Node;
 use crate::node::request::WriteError;
 use crate::raft::RaftNode;
-use crate::state::command::{ChangeOrder, Command, Operation};
-use crate::state::{Level, OrderedTxn, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
+use crate::state::command::{Command, Operation};
+use crate::state::{OrderedTxn, Principal, Rejection, Reply, RequestId, StateReader, Txn, TxnReply};
 use crate::types::WallTime;
 
-/// The write path of transactions.
-pub(in crate::node) struct Writer {
-    context: Arc<Context>,
-    level: Arc<FormatLevel>,
-}
-
-impl Writer {
-    pub(in crate::node) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
-        Self { context, level }
-    }
-
-    /// Proposes a transaction and waits for its outcome.
-    pub(in crate::node) async fn write(
+impl Node {
+    /// Proposes a transaction and waits for its outcome until `deadline`.
+    ///
+    /// A retry with the same idempotency key (`request`) is not applied again.
+    ///
+    /// # Errors
+    /// [`WriteError`]. The outcome is unknown only with [`WriteError::OutcomeUnknown`].
+    pub async fn write(
         &self,
-        submitter: &Submitter,
         txn: Txn,
-        order: ChangeOrder,
         principal: Principal,
         request: Option<RequestId>,
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        if txn.is_extended() || txn.uses_lease() || request.is_some() {
-            self.prepare_extended(submitter, raft, &txn, deadline).await?;
+        self.commit_txn(Operation::Txn(txn), principal, request, deadline).await
+    }
+
+    /// Like [`Self::write`], but etcd's watches deliver the changes in the order of the operations.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn write_in_order(
+        &self,
+        txn: Txn,
+        principal: Principal,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<TxnReply, WriteError> {
+        let operation =
+            if txn.has_several_operations() { Operation::OrderedTxn(OrderedTxn(txn)) } else { Operation::Txn(txn) };
+        self.commit_txn(operation, principal, request, deadline).await
+    }
+
+    async fn commit_txn(
+        &self,
+        operation: Operation,
+        principal: Principal,
+        request: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<TxnReply, WriteError> {
+        self.await_rollback_check(deadline).await?;
+        let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
+        if let Some(txn) = operation.txn() {
+            check_shape(raft, txn)?;
         }
-        let is_ordered = order == ChangeOrder::AsWritten
-            && txn.has_several_operations()
-            && raft.reader().applied().level >= Level::ORDERED_TXNS;
-        let operation = if is_ordered { Operation::OrderedTxn(OrderedTxn(txn)) } else { Operation::Txn(txn) };
         // The leader stamps the time when it proposes.
         let command = Command { proposed_at: WallTime::ZERO, principal, request, operation };
-        match submitter.submit(command, deadline).await? {
+        match self.1.submit(command, deadline).await? {
             Reply::Txn(reply) => Ok(reply),
             Reply::Done => Err(WriteError::OutcomeUnknown("the response belongs to another command".into())),
         }
     }
 
-    /// The state on which a read-only transaction can run without the log.
-    pub(in crate::node) async fn reader_for(
-        &self,
-        submitter: &Submitter,
-        txn: &Txn,
-        deadline: Instant,
-    ) -> Result<Arc<StateReader>, WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        if txn.is_extended() {
-            self.prepare_extended(submitter, raft, txn, deadline).await?;
-        }
-        self.context.resumed(raft, deadline).await.map_err(WriteError::before)?;
+    /// The state on which a read-only transaction can run without the log. It includes every write that was
+    /// acknowledged before this call.
+    pub(crate) async fn reader_for(&self, txn: &Txn, deadline: Instant) -> Result<Arc<StateReader>, WriteError> {
+        let context = &self.0.context;
+        let raft = context.raft().map_err(WriteError::NotReady)?;
+        check_shape(raft, txn)?;
+        context.resumed(raft, deadline).await.map_err(WriteError::before)?;
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
         Ok(raft.reader())
     }
+}
 
-    /// Ensures that every member can decode the transaction.
-    async fn prepare_extended(
-        &self,
-        submitter: &Submitter,
-        raft: &RaftNode,
-        txn: &Txn,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
-        let level = raft.reader().applied().level;
-        // The submitter checks the level of a large transaction, on current state.
-        if !txn.has_many_operations() {
-            txn.check_at(level).map_err(Rejection::Malformed)?;
-        }
-        if level < Level::EXTENDED_TXNS {
-            Box::pin(self.level.raise(submitter, Level::EXTENDED_TXNS, deadline)).await?;
-        }
-        Ok(())
-    }
+/// Rejects a transaction that a member could not decode, such as one that is nested too deeply.
+fn check_shape(raft: &RaftNode, txn: &Txn) -> Result<(), Rejection> {
+    if txn.is_extended() { txn.check_at(raft.reader().applied().level).map_err(Rejection::Malformed) } else { Ok(()) }
 }

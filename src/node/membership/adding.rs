@@ -20,7 +20,6 @@ use crate::node::cluster::profile::Profile;
 use crate::node::datadir::directory::Identity;
 use crate::node::lifecycle::bootstrap::{self, Request, Response, UNEXPECTED};
 use crate::raft::{FormerMembers, Roster};
-use crate::state::Level;
 use crate::types::limits::FIRST_IDS;
 use crate::types::{Member, NodeId};
 
@@ -230,9 +229,6 @@ impl Membership {
     /// decode.
     pub(super) async fn check_level(&self, new: &NewMember) -> Result<(), MemberError> {
         let level = self.raft().reader().applied().level;
-        if level == Level::FIRST {
-            return Ok(());
-        }
         let deadline = clock::now() + ANSWER_TIMEOUT;
         let known = known_level(&*self.peers.transport, &new.peer_addr, deadline).await;
         if known.is_none_or(|known| known >= level) {

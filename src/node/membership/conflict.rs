@@ -1,11 +1,10 @@
 //! The refusals of a membership change that a caller must distinguish.
 //!
-//! Every release sends them as the text of `MemberError::Conflict`. Only this file writes and reads those texts.
+//! Members send them as the text of `MemberError::Conflict`. Only this file writes and reads those texts.
 
 use super::MemberError;
 use crate::types::{ClusterId, NodeId};
 
-/// These words are unchanged since 0.2.0.
 const OTHER_CLUSTER: &str = "the request is for cluster";
 const WAS_REMOVED: &str = "of this cluster and has been removed";
 

@@ -477,9 +477,6 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        if matches!(change, Change::Add(new) if new.is_witness()) {
-            self.check_witness_level()?;
-        }
         let mut changed = self.carry_out(change, Requester::Operator, options, deadline).await?;
         if !options.dry_run {
             changed.done = self.await_pending(context, change, &changed, deadline).await;

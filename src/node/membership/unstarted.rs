@@ -1,4 +1,4 @@
-//! Members that are added before their node runs, as etcd's clients do it. On the leader, from format level 9 on.
+//! Members that are added before their node runs, as etcd's clients do it. On the leader.
 //!
 //! An unstarted member has an id, a peer address and a placeholder name. It never votes, so no quorum depends on it.
 //! The first empty node that joins from its address becomes that member, in the role that it was added with.
@@ -11,7 +11,6 @@ use super::plan::Plan;
 use super::{ChangeOptions, ChangeOutcome, MemberError, Membership, NewMember, outcome_of};
 use crate::clock::Instant;
 use crate::raft::Roster;
-use crate::state::{Level, Rejection};
 use crate::types::{DesiredRole, Member, NodeId};
 
 impl Membership {
@@ -23,11 +22,6 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<(Option<NodeId>, Plan), MemberError> {
-        let level = self.raft().reader().applied().level;
-        let needed = Level::CHECKED_APPLY;
-        if level < needed {
-            return Err(MemberError::Conflict(Rejection::LevelTooLow { level, needed }.to_string()));
-        }
         let wish = if new.votes { DesiredRole::Vote { replaces: None } } else { DesiredRole::Stay };
         let plan = |id| Plan::adding(roster, id, Member::unstarted(id, new.peer_addr.clone(), wish), &[].into());
         let preview = plan(NO_ID)?;

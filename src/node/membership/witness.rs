@@ -1,6 +1,6 @@
 //! Adds and replaces the witness, on the leader. It is removed as a member is, by its id.
 //!
-//! [`Change`] can't get a new variant, so the request is a [`NewMember`] with the witness's reserved name.
+//! Between members, the request is a [`NewMember`] with the witness's reserved name.
 
 use super::adding::{NO_ID, id_of};
 use super::plan::{Plan, name_of};
@@ -9,7 +9,6 @@ use crate::backup::address;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::{Roster, WitnessLocation};
-use crate::state::{Level, Rejection};
 use crate::types::{Member, NodeId};
 
 impl Change {
@@ -30,16 +29,6 @@ fn invalid_url(error: impl std::fmt::Display) -> MemberError {
 }
 
 impl Membership {
-    /// Checked before a request is forwarded too, because an older leader would take it for a node.
-    pub(super) fn check_witness_level(&self) -> Result<(), MemberError> {
-        let level = self.raft().reader().applied().level;
-        let needed = Level::WITNESS;
-        if level < needed {
-            return Err(MemberError::Conflict(Rejection::LevelTooLow { level, needed }.to_string()));
-        }
-        Ok(())
-    }
-
     pub(super) async fn add_witness(
         &self,
         roster: &Roster,
@@ -47,7 +36,6 @@ impl Membership {
         options: ChangeOptions,
         deadline: Instant,
     ) -> Result<ChangeOutcome, MemberError> {
-        self.check_witness_level()?;
         let raft = self.raft();
         let url = address::parse(&new.peer_addr).map_err(invalid_url)?.into();
         let folder = format!("witness-{}-{:016x}", self.peers.cluster, host::random());

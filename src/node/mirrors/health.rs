@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use super::MirrorManager;
+use super::set_entry;
 use crate::clock::{self, Instant};
 use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
@@ -57,29 +58,39 @@ impl StandbyWarning {
         [Self::USERS_NOT_COPIED, Self::USERS_STALE, Self::USERS_CLASH, Self::CERTIFICATE, Self::UNCHECKED];
 }
 
-/// Finds the warnings for the mirror with this name, by the deadline.
-pub(crate) type StandbyChecker =
-    Box<dyn Fn(Node, String, Instant) -> BoxFuture<'static, Vec<StandbyWarning>> + Send + Sync>;
+/// Runs the checks of syncs.
+type SyncChecker = Box<dyn Fn(Node, SyncCheck) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-impl SyncCheck {
-    /// Runs the check through `checker` within the deadline, and turns a failure into a rejection.
-    pub(in crate::node) async fn run(
-        self,
-        checker: impl FnOnce(Self) -> BoxFuture<'static, Result<(), String>>,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
+/// Finds the warnings for the mirror with this name, by the deadline.
+type StandbyChecker = Box<dyn Fn(Node, String, Instant) -> BoxFuture<'static, Vec<StandbyWarning>> + Send + Sync>;
+
+impl Node {
+    /// Checks a sync before it is added or switched over. Succeeds if no checker is installed.
+    pub(crate) async fn check_sync(&self, check: SyncCheck, deadline: Instant) -> Result<(), WriteError> {
+        let Some((checker, _)) = self.syncs().health.checkers.get() else { return Ok(()) };
         let time = deadline.saturating_duration_since(clock::now()).saturating_sub(RESPONSE_MARGIN);
-        let checked = tokio::time::timeout(time.max(RESPONSE_MARGIN), checker(self.clone())).await;
+        let checked = tokio::time::timeout(time.max(RESPONSE_MARGIN), checker(self.clone(), check.clone())).await;
         let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
         checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
-            let refusal = match self {
-                Self::Switch { name, .. } => MirrorRejection::CannotSwitch(format!(
+            let refusal = match check {
+                SyncCheck::Switch { name, .. } => MirrorRejection::CannotSwitch(format!(
                     "the sync {name} cannot switch, and nothing was changed: {why}"
                 )),
-                Self::Files(_) | Self::Source(_) | Self::Users { .. } => MirrorRejection::Invalid(why),
+                SyncCheck::Files(_) | SyncCheck::Source(_) | SyncCheck::Users { .. } => MirrorRejection::Invalid(why),
             };
             Rejection::from(refusal).into()
         })
+    }
+
+    /// Why the applications of a mirror's source could not use this cluster after a switchover or a failover.
+    pub(crate) async fn check_standby(&self, name: &str, deadline: Instant) -> Vec<StandbyWarning> {
+        let Some((_, checker)) = self.syncs().health.checkers.get() else {
+            let text = format!("{name} was not checked, because this node does not run syncs yet");
+            return vec![StandbyWarning { code: StandbyWarning::UNCHECKED, text }];
+        };
+        let now = clock::now();
+        let deadline = now + deadline.saturating_duration_since(now).saturating_sub(RESPONSE_MARGIN);
+        checker(self.clone(), name.to_owned(), deadline).await
     }
 }
 
@@ -96,75 +107,57 @@ pub(super) struct Health {
     pause_reasons: Mutex<BTreeMap<String, String>>,
     /// Why a mirror can't copy users, by name.
     user_copy_problems: Mutex<BTreeMap<String, String>>,
-    standby_checker: OnceLock<StandbyChecker>,
+    checkers: OnceLock<(SyncChecker, StandbyChecker)>,
 }
 
 impl MirrorManager {
-    pub(in crate::node) fn set_standby_checker(&self, checker: StandbyChecker) {
-        let _ = self.health.standby_checker.set(checker);
+    /// Installs the functions for [`Node::check_sync`] and [`Node::check_standby`].
+    pub(crate) fn set_checkers(&self, sync: SyncChecker, standby: StandbyChecker) {
+        let _ = self.health.checkers.set((sync, standby));
     }
 
-    pub(in crate::node) async fn check_standby(
-        &self,
-        node: Node,
-        name: &str,
-        deadline: Instant,
-    ) -> Vec<StandbyWarning> {
-        let Some(checker) = self.health.standby_checker.get() else {
-            let text = format!("{name} was not checked, because this node does not run syncs yet");
-            return vec![StandbyWarning { code: StandbyWarning::UNCHECKED, text }];
-        };
-        let now = clock::now();
-        checker(node, name.to_owned(), now + deadline.saturating_duration_since(now).saturating_sub(RESPONSE_MARGIN))
-            .await
-    }
-
-    pub(in crate::node) fn set_user_copy_problem(&self, name: &str, problem: Option<String>) {
-        let mut problems = self.health.user_copy_problems.lock();
-        match problem {
-            Some(problem) => drop(problems.insert(name.to_owned(), problem)),
-            None => drop(problems.remove(name)),
-        }
+    /// Records why a mirror can't copy users; `None` clears the record.
+    pub(crate) fn set_user_copy_problem(&self, name: &str, problem: Option<String>) {
+        set_entry(&self.health.user_copy_problems, name, problem);
     }
 
     pub(super) fn user_copy_problem(&self, name: &str) -> Option<String> {
         self.health.user_copy_problems.lock().get(name).cloned()
     }
 
-    pub(in crate::node) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
+    /// Replaces the list of syncs whose files this node cannot use.
+    pub(crate) fn set_sync_file_problems(&self, problems: BTreeMap<String, String>) {
         *self.health.file_problems.lock() = problems;
     }
 
-    pub(in crate::node) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
-        let mut failed = self.health.failed_switches.lock();
-        match reason {
-            Some(reason) => drop(failed.insert(name.to_owned(), (clock::now(), reason))),
-            None => drop(failed.remove(name)),
-        }
+    /// Records why a switchover was rolled back; `None` clears the record.
+    pub(crate) fn set_failed_switch(&self, name: &str, reason: Option<String>) {
+        set_entry(&self.health.failed_switches, name, reason.map(|reason| (clock::now(), reason)));
     }
 
-    pub(in crate::node) fn note_unconfirmed_repair(&self, name: &str) {
+    /// Records that a mirror repairs keys from one source replica, whose data no majority has confirmed.
+    pub(crate) fn note_unconfirmed_repair(&self, name: &str) {
         self.health.unconfirmed_repairs.lock().insert(name.to_owned(), clock::now());
     }
 
-    pub(in crate::node) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
-        let mut reasons = self.health.pause_reasons.lock();
-        match reason {
-            Some(reason) => drop(reasons.insert(name.to_owned(), reason)),
-            None => drop(reasons.remove(name)),
-        }
+    /// Records why this node pauses a feed; `None` clears the record.
+    pub(crate) fn set_pause_reason(&self, name: &str, reason: Option<String>) {
+        set_entry(&self.health.pause_reasons, name, reason);
     }
 
-    pub(in crate::node) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
+    /// Forgets the pause reasons of the syncs for which `keep` returns `false`.
+    pub(crate) fn retain_pause_reasons(&self, keep: impl Fn(&str) -> bool) {
         self.health.pause_reasons.lock().retain(|name, _| keep(name));
     }
 
-    pub(in crate::node) fn pause_reason(&self, name: &str) -> Option<String> {
+    /// Why a feed is paused, if this node paused it.
+    pub(crate) fn pause_reason(&self, name: &str) -> Option<String> {
         let is_paused = self.mirrors().get(name).is_some_and(|mirror| mirror.is_paused);
         self.health.pause_reasons.lock().get(name).filter(|_| is_paused).cloned()
     }
 
-    pub(in crate::node) fn failed_switch(&self, name: &str) -> Option<String> {
+    /// Why this node recently rolled back a switchover.
+    pub(crate) fn failed_switch(&self, name: &str) -> Option<String> {
         let mirrors = self.mirrors();
         let mut failed = self.health.failed_switches.lock();
         failed.retain(|name, (at, _)| at.elapsed() < FAILURE_REPORTED_FOR && mirrors.get(name).is_some());

@@ -13,16 +13,15 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
 
-pub(crate) use self::health::{StandbyChecker, StandbyWarning, SyncCheck};
-use super::cluster::format_level::FormatLevel;
+pub(crate) use self::health::{StandbyWarning, SyncCheck};
 use super::context::Context;
-use super::kv::submit::Submitter;
 use super::request::WriteError;
 use crate::clock::{self, Instant};
 use crate::latest_value;
+use crate::node::Node;
 use crate::state::command::Operation;
-use crate::state::{Level, Mirror, MirrorChange, MirrorRejection, Mirrors, Rejection};
-use crate::types::{Revision, Sink, WallTime};
+use crate::state::{Mirror, MirrorChange, MirrorRejection, Mirrors, Rejection};
+use crate::types::{Revision, WallTime};
 
 /// The status of a sync's source, as known to the leader that runs the sync.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -114,103 +113,111 @@ impl Collector for MirrorCollector {
     }
 }
 
-/// Changes mirrors and feeds, and keeps their unreplicated status.
-pub(super) struct MirrorManager {
+/// The unreplicated status of mirrors and feeds.
+pub(crate) struct MirrorManager {
     context: Arc<Context>,
-    level: Arc<FormatLevel>,
     by_name: Mutex<BTreeMap<String, SourceStatus>>,
     health: health::Health,
 }
 
 impl MirrorManager {
-    pub(super) fn new(context: Arc<Context>, level: Arc<FormatLevel>) -> Self {
-        Self { context, level, by_name: Mutex::default(), health: health::Health::default() }
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        Self { context, by_name: Mutex::default(), health: health::Health::default() }
     }
 
     pub(in crate::node) fn mirrors(&self) -> Mirrors {
         self.context.started().map_or_else(Mirrors::default, |raft| raft.reader().applied().mirrors.clone())
     }
 
-    pub(in crate::node) fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
-        self.context.started().map(crate::raft::RaftNode::mirrors)
-    }
-
-    pub(in crate::node) fn command_time(&self) -> WallTime {
-        self.context.started().map_or_else(clock::wall, |raft| raft.clocks().stamp())
-    }
-
     pub(in crate::node) fn leads(&self) -> bool {
         self.context.raft().is_ok_and(crate::raft::RaftNode::leads)
     }
 
-    pub(in crate::node) fn client_urls(&self) -> Vec<String> {
-        let members = self.context.started().map(|raft| raft.roster().members).unwrap_or_default();
+    /// The source revision up to which a sync is complete, as far as this node knows.
+    pub(crate) fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
+        let status = self.source_status(name).filter(|_| mirror.progress.comparing.is_none());
+        status.map_or(Revision::ZERO, |status| status.reached).max(mirror.progress.revision)
+    }
+
+    /// The status of a sync's source; `None` unless this node runs the sync.
+    pub(crate) fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
+        let mut status = self.leads().then(|| self.by_name.lock().get(mirror).cloned()).flatten()?;
+        status.trouble = status.trouble.or_else(|| self.user_copy_problem(mirror));
+        Some(status)
+    }
+
+    /// Records the status of a sync's source; `None` when this node stops running the sync.
+    pub(crate) fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
+        set_entry(&self.by_name, mirror, status);
+    }
+}
+
+impl Node {
+    /// The status of mirrors and feeds on this node.
+    pub(crate) fn syncs(&self) -> &MirrorManager {
+        &self.0.mirrors
+    }
+
+    /// All mirrors; none while the node starts.
+    #[must_use]
+    pub fn mirrors(&self) -> Mirrors {
+        self.0.mirrors.mirrors()
+    }
+
+    /// Whether this node leads, and reaches a quorum. Cheap.
+    #[must_use]
+    pub fn leads(&self) -> bool {
+        self.0.mirrors.leads()
+    }
+
+    /// Subscribes to changes of the mirrors; `None` while the node starts.
+    pub(crate) fn subscribe_mirrors(&self) -> Option<latest_value::Receiver<Mirrors>> {
+        self.0.context.started().map(crate::raft::RaftNode::mirrors)
+    }
+
+    /// The timestamp that a command would get now. It follows the other members' clocks if this node's is wrong.
+    pub(crate) fn command_time(&self) -> WallTime {
+        self.0.context.started().map_or_else(clock::wall, |raft| raft.clocks().stamp())
+    }
+
+    /// The advertised client URLs of the members.
+    pub(crate) fn client_urls(&self) -> Vec<String> {
+        let members = self.0.context.started().map(|raft| raft.roster().members).unwrap_or_default();
         let urls = members.into_values().map(|member| member.client_url);
         urls.filter(|url| !url.is_empty()).collect()
     }
 
-    pub(in crate::node) fn applied_level(&self) -> Level {
-        self.context.started().map_or(Level::FIRST, |raft| raft.reader().applied().level)
-    }
-
-    pub(in crate::node) async fn change_mirrors(
-        &self,
-        submitter: &Submitter,
-        change: MirrorChange,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
-        self.context.raft().map_err(WriteError::NotReady)?;
+    /// Changes mirrors. On return the change is applied on this node.
+    ///
+    /// # Errors
+    /// As [`Self::write`].
+    pub async fn change_mirrors(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
+        self.0.context.raft().map_err(WriteError::NotReady)?;
         change.check_keys()?;
-        let needed = match &change {
-            MirrorChange::Add { declaration, .. } | MirrorChange::Declare { declaration, .. }
-                if has_sink_options(declaration) =>
-            {
-                Level::CHECKED_APPLY
-            }
-            MirrorChange::Add { prefixes, .. } if prefixes.is_empty() => Level::FEEDS,
-            change => change.level(),
-        };
-        if needed >= Level::CHECKED_APPLY {
-            self.level.require(needed)?;
-        } else if self.applied_level() < needed {
-            self.level.raise(submitter, needed, deadline).await?;
-        }
         match change {
             MirrorChange::Remove { .. } | MirrorChange::CompleteSwitch { .. } | MirrorChange::RemovePaused { .. } => {
-                self.promote_mirror(submitter, change, deadline).await
+                self.promote_mirror(change, deadline).await
             }
-            change => self.propose_mirror_change(submitter, change, deadline).await.map(drop),
+            change => self.propose_mirror_change(change, deadline).await.map(drop),
         }
     }
 
     /// Commits a mirror change, and returns whether this node has applied it too.
-    async fn propose_mirror_change(
-        &self,
-        submitter: &Submitter,
-        change: MirrorChange,
-        deadline: Instant,
-    ) -> Result<bool, WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
-        submitter.command(Operation::Mirror(change), deadline).await?;
+    async fn propose_mirror_change(&self, change: MirrorChange, deadline: Instant) -> Result<bool, WriteError> {
+        let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
+        self.1.command(Operation::Mirror(change), deadline).await?;
         // The change is committed even if the barrier fails.
         Ok(raft.leads() || raft.read_barrier(deadline).await.is_ok())
     }
 
     /// Promotes a mirror by proposing its removal until it is gone. One command may not be enough, because each
     /// attaches only a limited number of leases to the mirrored keys.
-    async fn promote_mirror(
-        &self,
-        submitter: &Submitter,
-        change: MirrorChange,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
+    async fn promote_mirror(&self, change: MirrorChange, deadline: Instant) -> Result<(), WriteError> {
         let name = change.name();
-        let mut is_current = self.propose_mirror_change(submitter, change.clone(), deadline).await?;
+        let mut is_current = self.propose_mirror_change(change.clone(), deadline).await?;
         let is_unfinished = |mirror: &Mirror| mirror.is_paused || mirror.is_switching;
-        while self.applied_level() >= Level::CHECKED_APPLY
-            && (!is_current || self.mirrors().get(name).is_some_and(is_unfinished))
-        {
-            is_current = match self.propose_mirror_change(submitter, change.clone(), deadline).await {
+        while !is_current || self.mirrors().get(name).is_some_and(is_unfinished) {
+            is_current = match self.propose_mirror_change(change.clone(), deadline).await {
                 Ok(is_current) => is_current,
                 Err(WriteError::Rejected(Rejection::Mirror(MirrorRejection::Unknown { .. }))) => break,
                 Err(error) => {
@@ -224,47 +231,24 @@ impl MirrorManager {
         Ok(())
     }
 
-    pub(in crate::node) async fn remove_paused_mirror(
-        &self,
-        submitter: &Submitter,
-        name: &str,
-        deadline: Instant,
-    ) -> Result<(), WriteError> {
-        let raft = self.context.raft().map_err(WriteError::NotReady)?;
+    /// Removes a mirror only if it is paused.
+    pub(crate) async fn remove_paused_mirror(&self, name: &str, deadline: Instant) -> Result<(), WriteError> {
+        let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
         raft.read_barrier(deadline).await.map_err(|error| WriteError::before(super::kv::read::barrier_error(error)))?;
         let name = name.to_owned();
-        let change = match self.mirrors().get(&name) {
-            Some(mirror) if !mirror.is_paused => return Err(Rejection::from(MirrorRejection::Moved { name }).into()),
-            _ if self.applied_level() >= Level::CHECKED_APPLY => MirrorChange::RemovePaused { name },
-            _ => MirrorChange::Remove { name },
-        };
-        self.change_mirrors(submitter, change, deadline).await
-    }
-
-    pub(in crate::node) fn synced_revision(&self, name: &str, mirror: &Mirror) -> Revision {
-        let status = self.source_status(name).filter(|_| mirror.progress.comparing.is_none());
-        status.map_or(Revision::ZERO, |status| status.reached).max(mirror.progress.revision)
-    }
-
-    pub(in crate::node) fn source_status(&self, mirror: &str) -> Option<SourceStatus> {
-        let mut status = self.leads().then(|| self.by_name.lock().get(mirror).cloned()).flatten()?;
-        status.trouble = status.trouble.or_else(|| self.user_copy_problem(mirror));
-        Some(status)
-    }
-
-    pub(in crate::node) fn set_source_status(&self, mirror: &str, status: Option<SourceStatus>) {
-        let mut sources = self.by_name.lock();
-        match status {
-            Some(status) => drop(sources.insert(mirror.to_owned(), status)),
-            None => drop(sources.remove(mirror)),
+        if self.mirrors().get(&name).is_some_and(|mirror| !mirror.is_paused) {
+            return Err(Rejection::from(MirrorRejection::Moved { name }).into());
         }
+        self.change_mirrors(MirrorChange::RemovePaused { name }, deadline).await
     }
 }
 
-/// Whether a declaration has a sink with options, which a member of an earlier release could not run.
-fn has_sink_options(declaration: &[u8]) -> bool {
-    let json: serde_json::Value = serde_json::from_slice(declaration).unwrap_or_default();
-    json["sink"].as_str().and_then(|sink| sink.parse::<Sink>().ok()).is_some_and(|sink| sink.has_options())
+/// Sets the entry of a sync, or removes it.
+fn set_entry<T>(entries: &Mutex<BTreeMap<String, T>>, name: &str, value: Option<T>) {
+    match value {
+        Some(value) => entries.lock().insert(name.to_owned(), value),
+        None => entries.lock().remove(name),
+    };
 }
 
 #[cfg(test)]

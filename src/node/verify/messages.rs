@@ -4,8 +4,7 @@
 //! 0xFC | version (1) | postcard of Route and Request, or of Response
 //! ```
 //!
-//! No request changes the data of the member that receives it. A member of an earlier release rejects these messages,
-//! and counts as one that does not answer.
+//! No request changes the data of the member that receives it.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DigestScope, ReplicaStatus, ScrubSpeed, Verifier};
 use crate::clock;
-use crate::node::peer_call::{CallResult, MessageType, PeerRequest, Route};
+use crate::node::peer_call::{MessageType, PeerRequest, Route};
 use crate::raft::StateMark;
 use crate::state::{Digest, Slice, SliceEntry};
 use crate::storage::ValueOwner;
@@ -22,7 +21,7 @@ use crate::transport::Channel;
 use crate::types::{Key, LogIndex, LogPosition, NodeId};
 
 /// The minimum timeout for a response from memory. The election timeout is used if it is longer.
-pub(super) const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
+const QUICK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// How long the response about a slice may take.
 const SLICE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,11 +46,11 @@ pub(super) enum Request {
     Offer(Option<LogPosition>),
     /// The bytes of the offered snapshot from an offset on.
     Part { sha256: [u8; 32], offset: u64 },
-    /// The digest of keys and values, as a client gets it. Release 0.2.0 does not answer.
+    /// The digest of keys and values, as a client gets it.
     RangeDigest(DigestScope),
-    /// Like [`Self::Mark`], but refused by a member with an undecided mismatch. Release 0.2.0 does not answer.
+    /// Like [`Self::Mark`], but refused by a member with an undecided mismatch.
     UndisputedMark(LogIndex),
-    /// The value of one record, which has about this many bytes. Releases before 0.3.0 do not answer.
+    /// The value of one record, which has about this many bytes.
     Value { key: Key, owner: ValueOwner, bytes: u64 },
 }
 
@@ -113,11 +112,6 @@ impl Response {
 impl Verifier {
     /// Sends a request to another member; `None` if it does not answer.
     pub(super) async fn ask(&self, to: NodeId, request: Request) -> Option<Response> {
-        self.call(to, request).await?.ok()?.ok()
-    }
-
-    /// Like [`Self::ask`], with the reason for a failure; `None` if the member has no address.
-    pub(super) async fn call(&self, to: NodeId, request: Request) -> Option<CallResult<Response>> {
         let quick = self.peers.timers.election_min.max(QUICK_TIMEOUT_MIN);
         let timeout = match request {
             Request::Mark(_) | Request::UndisputedMark(_) | Request::Status { .. } => quick,
@@ -127,7 +121,7 @@ impl Verifier {
         };
         let address = self.raft.address_of(to).or_else(|| self.peers.peer_addr(to))?;
         let response = self.peers.call(to, &address, &request, clock::now() + timeout).await;
-        Some(response.inspect_err(|error| tracing::debug!(%error, "a verification request failed")))
+        response.inspect_err(|error| tracing::debug!(%error, "a verification request failed")).ok()?.ok()
     }
 }
 

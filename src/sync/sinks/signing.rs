@@ -1,8 +1,8 @@
 //! Signs webhook requests according to Standard Webhooks.
 //!
-//! The reference libraries decode every secret as base64, with or without `whsec_`. Release `11088eb` used a secret
-//! without that prefix as it is, and with its quotes. A request carries one signature for each reading of the secret,
-//! and a receiver needs only one of them to match.
+//! The reference libraries decode every secret as base64, with or without `whsec_`. Other receivers use a secret without
+//! that prefix as it is, and with its quotes. A request carries one signature for each reading of the secret, and a
+//! receiver needs only one of them to match.
 
 use base64::engine::general_purpose::STANDARD;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
@@ -37,7 +37,7 @@ impl Signer {
     /// `secret` is the text of the file, with any quotes.
     pub(in crate::sync) fn new(secret: &str) -> Result<Self, InvalidSecret> {
         let mut keys = Vec::new();
-        // Sign first with the key that release `11088eb` derived, for receivers that check only the first signature.
+        // The order is fixed, for receivers that check only the first signature.
         for text in [secret, unquote(secret)] {
             let readings = match text.strip_prefix(SECRET_PREFIX) {
                 Some(encoded) => [None, Some(decode(encoded).ok_or(InvalidSecret::NotBase64))],

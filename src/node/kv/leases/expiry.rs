@@ -1,12 +1,12 @@
 //! Divides expired leases into commands.
 //!
-//! From format level 9 on each lease has its own command, and so its own revision, as in etcd. The commands are
-//! proposed together and may share a log entry, so their total number of keys is limited.
+//! Each lease has its own command, and so its own revision, as in etcd. The commands are proposed together and may
+//! share a log entry, so their total number of keys is limited.
 
 use super::LeaseManager;
 use crate::host;
 use crate::host::tasks::resume_panic;
-use crate::state::{Level, StateView};
+use crate::state::StateView;
 use crate::storage::Error;
 use crate::types::LeaseId;
 
@@ -28,16 +28,16 @@ fn count_together(view: &StateView, leases: &[LeaseId]) -> Result<usize, Error> 
 }
 
 impl LeaseManager {
-    /// Groups expired leases into revoke commands. The caller retries the leases that do not fit in this batch.
-    pub(super) async fn expiry_commands(&self, leases: &[LeaseId]) -> Vec<Vec<LeaseId>> {
-        let reader = self.raft.reader();
-        if leases.len() == 1 || reader.applied().level < Level::CHECKED_APPLY {
-            return vec![leases.to_vec()];
+    /// The expired leases that are revoked in one batch. The caller retries the others.
+    pub(super) async fn expiry_batch(&self, leases: &[LeaseId]) -> Vec<LeaseId> {
+        let mut batch = leases.to_vec();
+        if batch.len() > 1 {
+            let reader = self.raft.reader();
+            let all = batch.clone();
+            let together = host::blocking(move || count_together(&reader.view(), &all)).await;
+            // A disk error is ignored here, because applying the command will report it.
+            batch.truncate(resume_panic(together).and_then(Result::ok).unwrap_or(1));
         }
-        let all = leases.to_vec();
-        let together = host::blocking(move || count_together(&reader.view(), &all)).await;
-        // A disk error is ignored here, because applying the command will report it.
-        let together = resume_panic(together).and_then(Result::ok).unwrap_or(1);
-        leases[..together].iter().map(|lease| vec![*lease]).collect()
+        batch
     }
 }

@@ -4,8 +4,6 @@
 //! request:  0xF5 | version (1) | LeaseRequest  | optional list of further queries
 //! response: 0xF5 | version (1) | LeaseResponse | optional list of further results
 //! ```
-//!
-//! Releases up to 0.2.0 ignore the list in a request, and answer only the first query.
 
 use std::time::Duration;
 

@@ -2,27 +2,23 @@
 //!
 //! A task of the node runs the rounds. A caller that is not polled, such as a stream whose client does not read,
 //! therefore holds no connection or lock that other callers need.
-//!
-//! A leader of 0.2.0 or earlier answers one query per request. Under such a leader a round takes a few queries of one
-//! caller, so that each round ends soon and every caller makes progress.
 
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{StreamExt, future};
 use tokio::sync::{mpsc, oneshot};
 
 use super::messages::{self, LeaseQuery, LeaseResults, Refusal};
 use super::{LeaseManager, LeaseTime, RETRY_PAUSE};
 use crate::clock::{self, Instant};
-use crate::node::kv::read::barrier_error;
 use crate::node::peer_call::Recipient;
 use crate::node::request::WriteError;
 use crate::raft::Leader;
-use crate::state::{Level, Rejection};
+use crate::state::Rejection;
 use crate::transport::tcp::CONNECTIONS_PER_CHANNEL_MAX;
 use crate::transport::{Channel, Transport};
-use crate::types::{LeaseId, NodeId, Term};
+use crate::types::{LeaseId, NodeId};
 
 /// The capacity of the queue of callers. Further callers wait.
 pub(super) const CALLERS_MAX: usize = 65_536;
@@ -32,14 +28,6 @@ const ROUND_QUERIES: usize = 4_096;
 
 /// The most rounds in flight. The other connections stay for peer queries and admin requests.
 const ROUNDS_MAX: usize = CONNECTIONS_PER_CHANNEL_MAX / 2;
-
-/// How a round sends its queries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mode {
-    Merged,
-    /// One request per query, for a leader of an earlier release.
-    Single,
-}
 
 /// The queries of one caller.
 pub(super) struct PendingQueries {
@@ -60,8 +48,7 @@ impl LeaseManager {
         time.ok_or_else(|| Rejection::NoSuchLease { lease }.into())
     }
 
-    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`. If the leader
-    /// runs an earlier release, the results may cover only a non-empty prefix of the leases.
+    /// As [`Self::ask_leader`], for several leases. The result of a lease that does not exist is `None`.
     pub(in crate::node) async fn ask_leader_about(
         &self,
         leases: &[LeaseId],
@@ -69,11 +56,8 @@ impl LeaseManager {
         deadline: Instant,
     ) -> Result<Vec<Option<LeaseTime>>, WriteError> {
         let raft = &self.raft;
-        if raft.reader().applied().level < Level::LEASES {
-            raft.read_barrier(deadline).await.map_err(|error| WriteError::before(barrier_error(error)))?;
-        }
-        if leases.is_empty() || raft.reader().applied().level < Level::LEASES {
-            return Ok(vec![None; leases.len()]);
+        if leases.is_empty() {
+            return Ok(Vec::new());
         }
         let mut has_paused = false;
         loop {
@@ -81,9 +65,6 @@ impl LeaseManager {
             let results = tokio::time::timeout_at(deadline, self.next_round(queries, deadline)).await;
             let timed_out = || Err(if raft.leader() == Leader::Me { Refusal::NoQuorum } else { Refusal::NotLeader });
             match results.unwrap_or_else(|_| timed_out()) {
-                // This caller's queries were merged into a round, and a leader of an earlier release answered only the
-                // first.
-                Ok(times) if times.is_empty() => {}
                 Ok(times) => {
                     if has_paused {
                         self.retries.open();
@@ -108,39 +89,31 @@ impl LeaseManager {
 
     pub(super) async fn run_rounds(self, callers: &mut mpsc::Receiver<PendingQueries>) {
         let mut rounds = FuturesUnordered::new();
-        let mut term_of_old_leader = None;
         loop {
-            // Try merged requests again in each new term, because the leader may have been upgraded.
-            let mode = if term_of_old_leader == Some(self.raft.term()) { Mode::Single } else { Mode::Merged };
-            let rounds_max = if mode == Mode::Single { CONNECTIONS_PER_CHANNEL_MAX } else { ROUNDS_MAX };
             tokio::select! {
                 biased;
-                Some(term) = rounds.next() => term_of_old_leader = Option::or(term, term_of_old_leader),
-                first = callers.recv(), if rounds.len() < rounds_max => match first {
-                    Some(first) => rounds.push(self.round(fill_round(first, callers, mode), mode)),
+                Some(()) = rounds.next() => {}
+                first = callers.recv(), if rounds.len() < ROUNDS_MAX => match first {
+                    Some(first) => rounds.push(self.round(fill_round(first, callers))),
                     None => return,
                 },
             }
         }
     }
 
-    /// Sends one round to the leader. Returns the term if the leader left queries unanswered, as old releases do.
-    async fn round(&self, callers: Vec<PendingQueries>, mode: Mode) -> Option<Term> {
-        let deadline = callers.iter().map(|caller| caller.deadline).max()?;
-        let term = self.raft.term();
+    /// Sends one round to the leader.
+    async fn round(&self, callers: Vec<PendingQueries>) {
+        let Some(deadline) = callers.iter().map(|caller| caller.deadline).max() else { return };
         let queries: Vec<_> = callers.iter().flat_map(|caller| caller.queries.iter().copied()).collect();
-        let results = self.send_to_leader(&queries, mode, deadline).await;
-        let is_partial = results.as_ref().is_ok_and(|times| times.len() < queries.len());
-        let mut results = results.map(Vec::into_iter);
+        let mut results = self.send_to_leader(&queries, deadline).await.map(Vec::into_iter);
         for PendingQueries { queries, reply, .. } in callers {
             let own = results.as_mut().map(|times| times.take(queries.len()).collect());
             // The caller may have stopped waiting.
             let _ = reply.send(own.map_err(|refusal| *refusal));
         }
-        is_partial.then_some(term)
     }
 
-    async fn send_to_leader(&self, queries: &[LeaseQuery], mode: Mode, deadline: Instant) -> LeaseResults {
+    async fn send_to_leader(&self, queries: &[LeaseQuery], deadline: Instant) -> LeaseResults {
         match self.raft.leader() {
             Leader::Me => self.as_leader(queries, deadline).await,
             Leader::Other(id, leader) if !self.raft.is_cut_off() => {
@@ -151,7 +124,7 @@ impl LeaseManager {
                 let leader = RemoteLeader { transport, address, recipient, resend_after, deadline };
                 tokio::select! {
                     biased;
-                    results = leader.ask(queries, mode) => results,
+                    results = leader.ask(queries) => results,
                     // Queries are safe to repeat, so don't wait for a former leader, or for TCP's backoff after a
                     // network partition.
                     () = self.leader_gone(id) => Err(Refusal::NotLeader),
@@ -176,7 +149,7 @@ impl LeaseManager {
 }
 
 /// The callers of the next round. Those that have stopped waiting are dropped, so that they renew no lease.
-fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>, mode: Mode) -> Vec<PendingQueries> {
+fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>) -> Vec<PendingQueries> {
     let mut callers = Vec::new();
     let mut queries = 0;
     let mut next = Some(first);
@@ -185,7 +158,7 @@ fn fill_round(first: PendingQueries, queue: &mut mpsc::Receiver<PendingQueries>,
             queries += caller.queries.len();
             callers.push(caller);
         }
-        next = if mode == Mode::Merged && queries < ROUND_QUERIES { queue.try_recv().ok() } else { None };
+        next = if queries < ROUND_QUERIES { queue.try_recv().ok() } else { None };
     }
     callers
 }
@@ -201,17 +174,7 @@ struct RemoteLeader<'a> {
 }
 
 impl RemoteLeader<'_> {
-    /// Sends the queries to the leader. The results may cover only a non-empty prefix of them.
-    async fn ask(&self, queries: &[LeaseQuery], mode: Mode) -> LeaseResults {
-        if mode == Mode::Merged {
-            return self.call(queries).await;
-        }
-        let calls = queries.iter().take(CONNECTIONS_PER_CHANNEL_MAX).map(std::slice::from_ref);
-        let calls: Vec<_> = calls.map(|query| self.call(query)).collect();
-        Ok(future::try_join_all(calls).await?.concat())
-    }
-
-    async fn call(&self, queries: &[LeaseQuery]) -> LeaseResults {
+    async fn ask(&self, queries: &[LeaseQuery]) -> LeaseResults {
         let timeout = self.deadline.saturating_duration_since(clock::now());
         let Some(request) = messages::encode_request(self.recipient, queries, timeout) else { return Ok(Vec::new()) };
         let first = self.transport.call(self.address, Channel::Forward, request.clone(), self.deadline);
@@ -226,7 +189,9 @@ impl RemoteLeader<'_> {
             response = first => response,
             Ok(response) = second => Ok(response),
         };
-        response.ok().and_then(|response| messages::decode_response(&response)).unwrap_or(Err(Refusal::NotLeader))
+        let times =
+            response.ok().and_then(|response| messages::decode_response(&response)).ok_or(Refusal::NotLeader)??;
+        if times.len() == queries.len() { Ok(times) } else { Err(Refusal::NotLeader) }
     }
 }
 
@@ -300,19 +265,18 @@ mod tests {
         let transport = Firewall(FakeLeader { answers_max: usize::MAX, calls: AtomicUsize::new(0) });
         let leader = remote(&transport);
         let queries = queries(3);
-        let results = tokio::time::timeout(2 * leader.resend_after, leader.ask(&queries, Mode::Merged)).await;
+        let results = tokio::time::timeout(2 * leader.resend_after, leader.ask(&queries)).await;
         assert_eq!(results, Ok(Ok(queries.iter().map(time_of).collect())));
     }
 
     #[tokio::test]
-    async fn a_batch_of_lease_queries_takes_one_rpc_unless_the_leader_runs_an_earlier_release() {
-        let cases = [(usize::MAX, Mode::Merged, 100, 1), (1, Mode::Merged, 1, 1), (1, Mode::Single, 8, 8)];
-        for (answers_max, mode, answered, calls) in cases {
+    async fn a_batch_of_lease_queries_takes_one_rpc_and_needs_a_result_for_each_query() {
+        let queries = queries(100);
+        for (answers_max, expected) in [(100, Ok(queries.iter().map(time_of).collect())), (99, Err(Refusal::NotLeader))]
+        {
             let transport = FakeLeader { answers_max, calls: AtomicUsize::new(0) };
-            let leader = remote(&transport);
-            let queries = queries(100);
-            assert_eq!(leader.ask(&queries, mode).await, Ok(queries[..answered].iter().map(time_of).collect()));
-            assert_eq!(transport.calls.load(Ordering::Relaxed), calls);
+            assert_eq!(remote(&transport).ask(&queries).await, expected);
+            assert_eq!(transport.calls.load(Ordering::Relaxed), 1);
         }
     }
 
@@ -325,8 +289,8 @@ mod tests {
             waiting.extend((!has_left).then_some(results));
             assert!(sender.try_send(PendingQueries { queries: queries(count), deadline: clock::now(), reply }).is_ok());
         }
-        for (mode, expected) in [(Mode::Merged, vec![2, ROUND_QUERIES]), (Mode::Single, vec![5])] {
-            let round = fill_round(queue.try_recv().ok().unwrap(), &mut queue, mode);
+        for expected in [vec![2, ROUND_QUERIES], vec![5, 6]] {
+            let round = fill_round(queue.try_recv().ok().unwrap(), &mut queue);
             assert_eq!(round.iter().map(|caller| caller.queries.len()).collect::<Vec<_>>(), expected);
         }
     }

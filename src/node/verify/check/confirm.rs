@@ -19,7 +19,7 @@ use super::verdict;
 use crate::clock::{self, Instant};
 use crate::node::verify::messages::{Request, Response};
 use crate::node::verify::{ScrubSpeed, Verifier};
-use crate::state::{Digest, Level};
+use crate::state::Digest;
 use crate::types::{LogIndex, NodeId, Revision};
 
 /// The minimum time for which the upload of the log waits for a confirmation. A longer election timeout overrides it.
@@ -35,7 +35,7 @@ const SCRUB_INTERVAL_MIN: Duration = Duration::from_mins(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Confirmation {
     Confirmed,
-    /// There is no other voter, or the others may run a release that does not know the request.
+    /// There is no other voter.
     Impossible,
     /// Too few members have answered.
     Unanswered,
@@ -65,13 +65,11 @@ impl Default for Confirmer {
 impl Verifier {
     /// Confirms the revision and the state hash after a recent entry.
     pub(in crate::node) async fn confirm_state(&self, index: LogIndex, state: (Revision, u128)) -> Confirmation {
-        let is_known = self.raft.reader().applied().level >= Level::CONFIRMATIONS;
-        let request = if is_known { Request::UndisputedMark(index) } else { Request::Mark(index) };
         let is_equal = |response| match response {
             Response::Mark { mark, .. } => Some((mark.revision, mark.hash) == state),
             _ => None,
         };
-        let asked = self.confirm(request, Level::CHECKED_APPLY, is_equal);
+        let asked = self.confirm(Request::UndisputedMark(index), is_equal);
         let timeout = self.peers.timers.election_max.max(STATE_TIMEOUT_MIN);
         tokio::time::timeout(timeout, asked).await.map_or(Confirmation::Unanswered, |(confirmation, _)| confirmation)
     }
@@ -82,7 +80,7 @@ impl Verifier {
         let _permit = self.confirmer.digest_calls.acquire().await;
         let mine = Response::of_digest(digest);
         let is_equal = |response| matches!(response, Response::RangeDigest { .. }).then(|| response == mine);
-        let (confirmation, differing) = self.confirm(Request::RangeDigest(scope), Level::CONFIRMATIONS, is_equal).await;
+        let (confirmation, differing) = self.confirm(Request::RangeDigest(scope), is_equal).await;
         if !differing.is_empty() && self.confirmer.scrubbed_at.lock().is_none_or(|at| at.elapsed() > SCRUB_INTERVAL_MIN)
         {
             *self.confirmer.scrubbed_at.lock() = Some(clock::now());
@@ -94,12 +92,10 @@ impl Verifier {
         confirmation
     }
 
-    /// Asks the other voters until a majority agrees. From the level `known_from` on, all members know the request.
-    /// Also returns the members that differ.
+    /// Asks the other voters until a majority agrees. Also returns the members that differ.
     async fn confirm(
         &self,
         request: Request,
-        known_from: Level,
         is_equal: impl Fn(Response) -> Option<bool>,
     ) -> (Confirmation, BTreeSet<NodeId>) {
         let condition = self.condition();
@@ -110,7 +106,7 @@ impl Verifier {
         let request = &request;
         let mut others = &roster.voters | &roster.leaving_voters.clone().unwrap_or_default();
         others.remove(&self.raft.id());
-        let is_possible = !others.is_empty() && self.raft.reader().applied().level >= known_from;
+        let is_possible = !others.is_empty();
         // Ask the members that confirmed last time first. Asking all would cancel the slower calls, and a cancelled
         // call closes its connection.
         let first = &self.confirmer.confirmed_by.lock().clone();

@@ -15,22 +15,18 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
-use crate::node::verify::messages::{QUICK_TIMEOUT_MIN, Request, Response};
+use crate::host;
+use crate::node::verify::messages::{Request, Response};
 use crate::node::verify::{ScrubSpeed, Verifier};
 use crate::raft::Roster;
 use crate::replica::corrupt_values::CorruptValues;
 use crate::state::{StateReader, ValueCopy, WantedValue};
 use crate::storage::ValueOwner;
-use crate::transport::CallError;
 use crate::types::{Key, NodeId};
-use crate::{clock, host};
 
 /// The pause between two attempts, in each of which up to [`RETRIED_MAX`] lost values are requested again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRIED_MAX: usize = 16;
-
-/// A member that rejects a request this often in a row does not know it.
-const REJECTIONS: usize = 4;
 
 /// One attempt to repair the corrupt values of one state store.
 #[derive(Clone)]
@@ -40,17 +36,6 @@ struct ValueRepair {
     values: CorruptValues,
     /// The members that have not failed to answer during this attempt.
     members: BTreeSet<NodeId>,
-}
-
-/// What another member has of a value.
-enum ValueResponse {
-    Copy(Bytes),
-    Compacted,
-    /// It runs an earlier release, which sends only whole snapshots.
-    Unsupported,
-    /// It has not applied the record yet, or its own copy is corrupt.
-    Unavailable,
-    Silent,
 }
 
 /// Whether these members can go on alone, with the witness if there is one.
@@ -88,25 +73,6 @@ impl Verifier {
                 tokio::time::sleep(RETRY_PAUSE).await;
             }
         }
-    }
-
-    async fn request_value(&self, member: NodeId, request: &Request) -> ValueResponse {
-        // An earlier release closes the connection at once, although it answers other requests before and after.
-        for _ in 0..REJECTIONS {
-            let asked_at = clock::now();
-            match self.call(member, request.clone()).await {
-                Some(Ok(Ok(Response::Value(value)))) => {
-                    return value.map_or(ValueResponse::Compacted, ValueResponse::Copy);
-                }
-                Some(Ok(Ok(_))) => return ValueResponse::Unavailable,
-                Some(Ok(Err(_)) | Err(CallError::NoAnswer { .. })) if asked_at.elapsed() <= QUICK_TIMEOUT_MIN / 2 => {}
-                _ => return ValueResponse::Silent,
-            }
-            if self.ask(member, Request::Status { start: None }).await.is_none() {
-                return ValueResponse::Silent;
-            }
-        }
-        ValueResponse::Unsupported
     }
 
     /// Answers [`Request::Value`].
@@ -178,12 +144,12 @@ impl ValueRepair {
         let request = Request::Value { key: wanted.key().clone(), owner, bytes: wanted.stored_bytes() };
         let verifier = &verifier;
         let request = &request;
-        let ask = |id| async move { (id, verifier.request_value(id, request).await) };
+        let ask = |id| async move { (id, verifier.ask(id, request.clone()).await) };
         let mut responses: FuturesUnordered<_> = self.members.iter().copied().map(ask).collect();
         let mut can_refill = BTreeSet::new();
         while let Some((id, response)) = responses.next().await {
             match response {
-                ValueResponse::Copy(value) if wanted.matches(&value) => {
+                Some(Response::Value(Some(value))) if wanted.matches(&value) => {
                     let source = verifier.names(&[id].into()).concat();
                     let write = move || {
                         let error = repair.write(&wanted, &value, &source).err();
@@ -197,12 +163,11 @@ impl ValueRepair {
                     return Ok(host::blocking(write).await?);
                 }
                 // Unless `apply` waits, this member will soon compact it too.
-                ValueResponse::Compacted if self.values.awaited() != Some(owner) => {}
-                ValueResponse::Copy(_) | ValueResponse::Compacted | ValueResponse::Unsupported => {
-                    can_refill.insert(id);
-                }
-                ValueResponse::Unavailable => {}
-                ValueResponse::Silent => drop(self.members.remove(&id)),
+                Some(Response::Value(None)) if self.values.awaited() != Some(owner) => {}
+                Some(Response::Value(_)) => drop(can_refill.insert(id)),
+                // It has not applied the record yet, or its own copy is corrupt.
+                Some(_) => {}
+                None => drop(self.members.remove(&id)),
             }
         }
         if !is_quorum(&verifier.raft.roster(), &can_refill) {

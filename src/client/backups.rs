@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use super::call::Call;
 use super::{Client, Error, Response};
-use crate::wire::{AlarmsAndFault, AlarmsReply, BackupChangeReply, BackupRunReply, BackupWindowsReply, BackupsReply};
+use crate::wire::{AlarmsReply, BackupChangeReply, BackupRunReply, BackupWindowsReply, BackupsReply};
 
 /// The timeout of a change. It is long because the cluster tests the object store first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,10 +107,6 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn alarms(&self) -> Result<Response<AlarmsReply>, Error> {
-        self.call(Call::read(Method::GET, "/v1/alarms".to_owned())).await?.json()
-    }
-
-    pub(crate) async fn alarms_and_fault(&self) -> Result<Response<AlarmsAndFault>, Error> {
         self.call(Call::read(Method::GET, "/v1/alarms".to_owned())).await?.json()
     }
 }

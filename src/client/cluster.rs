@@ -11,8 +11,8 @@ use super::call::Call;
 use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
-    AddMemberRequest, AddWitnessRequest, ClusterOverview, ClusterReply, CompactReply, CompactRequest, LeaderReply,
-    LeaderRequest, LevelReply, LevelRequest, MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
+    AddMemberRequest, AddWitnessRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest,
+    LevelReply, LevelRequest, MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -26,19 +26,11 @@ impl Client {
         self.call(Call::read(Method::GET, "/v1/status".to_owned())).await?.json()
     }
 
-    /// The status of the cluster and its members.
+    /// The status of the cluster: its members, zones and witness.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn cluster(&self) -> Result<Response<ClusterReply>, Error> {
-        self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
-    }
-
-    /// [`Self::cluster`], with the zones and the witness.
-    ///
-    /// # Errors
-    /// [`Error`].
-    pub async fn cluster_overview(&self) -> Result<Response<ClusterOverview>, Error> {
         self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
     }
 

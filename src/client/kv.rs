@@ -12,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use super::call::{Call, number};
 use super::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, Response, WriteOptions};
 use crate::types::{Key, KeyRange};
-use crate::wire::{ConfirmedDigest, DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
+use crate::wire::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
 
 /// The characters to percent-encode in a path.
 const PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
@@ -119,7 +119,7 @@ impl Client {
         range: &KeyRange,
         (skip, keys): (usize, usize),
         revision: u64,
-    ) -> Result<Response<ConfirmedDigest>, Error> {
+    ) -> Result<Response<DigestReply>, Error> {
         let mut query = range_query(range);
         query.push(format!("skip={skip}&limit={keys}&revision={revision}&confirm=true"));
         let mut target = "/v1/digest".to_owned();

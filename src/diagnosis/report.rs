@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::expiry::CertificateExpiry;
-use crate::wire::{CopiedCounts, SettingsReport, StatusReply, Timers};
+use crate::wire::{CopiedCounts, SettingsReply, StatusReply, Timers};
 
 /// The status that a member reported, and when.
 pub(super) struct MemberReport {
     pub(super) status: StatusReply,
     /// `None` without the admin permission.
-    pub(super) settings: Option<SettingsReport>,
+    pub(super) settings: Option<SettingsReply>,
     pub(super) expiry: CertificateExpiry,
     /// This machine's time since the Unix epoch, halfway between the request and the response.
     pub(super) local_time: Duration,

@@ -97,7 +97,7 @@ pub(crate) use startup::search_state::SearchSettings;
 pub(crate) use startup::survey::{StoredMember, peek_member};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
 pub(crate) use trends::STEP as SERIES_STEP;
-pub(crate) use trends::exchange::{ClusterSeries, MemberResponse};
+pub(crate) use trends::exchange::ClusterSeries;
 pub(crate) use trends::requests::{Protocol, RequestClass};
 pub(crate) use trends::series::{POINTS_MAX as SERIES_POINTS_MAX, Sample};
 pub use verify::{

@@ -131,12 +131,12 @@ impl SyncRunner {
         // Ask for a digest that a majority of the source confirms: this member may be the corrupt replica that the
         // local keys were copied from.
         let asked = source.confirmed_digest(&remote, (part.from.len(), DIGEST_KEYS), revision.get());
-        let (remote, confirmed) = match asked.await {
-            Ok(response) => (response.value.reply, response.value.confirmed),
+        let remote = match asked.await {
+            Ok(response) => response.value,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(Interrupt::Compacted),
             Err(error) => return Err(error.into()),
         };
-        if confirmed != Some(true) && comparing.behind.is_none() {
+        if remote.confirmed != Some(true) && comparing.behind.is_none() {
             tracing::info!(
                 sync = self.name,
                 prefix = part.from,

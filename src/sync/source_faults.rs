@@ -14,7 +14,7 @@ use crate::clock;
 use crate::state::{Digest, MirrorProgress};
 use crate::types::fencing::UNSEEN_REVISIONS;
 use crate::types::{AlarmName, KeyRange, Revision};
-use crate::wire::{AlarmInfo, AlarmsAndFault, Code, ReplicaInfo, ReplicaState, ScrubResult};
+use crate::wire::{AlarmInfo, AlarmsReply, Code, ReplicaInfo, ReplicaState, ScrubResult};
 
 /// How often the source's alarms are read, and the status of its scrub.
 const ALARMS_INTERVAL: Duration = Duration::from_secs(10);
@@ -74,8 +74,7 @@ pub(super) struct Fallback {
 impl Source {
     /// The new faults that the source reports, if any.
     pub(super) async fn new_faults(&self, handled: &HandledFaults) -> Result<Option<SourceFaults>, Interrupt> {
-        let AlarmsAndFault { alarms, fault_revision, membership_index, .. } =
-            self.client.alarms_and_fault().await?.value;
+        let AlarmsReply { alarms, fault_revision, membership_index, .. } = self.client.alarms().await?.value;
         let fault = |AlarmInfo { name, node_id: member, since_unix_ms, .. }| match AlarmName::parse(&name)? {
             AlarmName::ReplicaQuarantined | AlarmName::ReplicaRepaired => {
                 Some(SourceFault::Quarantine { member, since_unix_ms })
@@ -97,7 +96,7 @@ impl Source {
         if !is_far(newest.get()) {
             return Ok(false);
         }
-        match self.client.alarms_and_fault().await {
+        match self.client.alarms().await {
             Err(error) if is_denied(&error) => Ok(false),
             response => Ok(response?.value.fault_revision.is_some_and(is_far)),
         }
@@ -181,7 +180,7 @@ impl SyncRunner {
         // Ask for one more key on the last page, to detect a key that is missing from its end.
         let keys = (page.digest.keys as usize + usize::from(!page.has_more)).max(1);
         Ok(match source.client.confirmed_digest(&page.range, (page.skip, keys), revision.get()).await {
-            Ok(there) if there.value.reply.digest == page.digest.to_hex() => there.value.confirmed == Some(true),
+            Ok(there) if there.value.digest == page.digest.to_hex() => there.value.confirmed == Some(true),
             Ok(_) => {
                 self.member += 1;
                 let why = "the replicas of the source differ, so no key was changed here; run 'quorate verify' there";

@@ -264,7 +264,7 @@ impl SyncRunner {
 /// The last revision that the source's next write would skip, or zero. Its clients may have seen that revision before
 /// the source was promoted or migrated.
 async fn last_skipped_revision(source: &Source) -> Result<Revision, Error> {
-    let next = source.client.alarms_and_fault().await?.value.next_revision;
+    let next = source.client.alarms().await?.value.next_revision;
     Ok(Revision::new(next.unwrap_or(0).saturating_sub(1)))
 }
 

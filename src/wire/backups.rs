@@ -38,11 +38,10 @@ pub struct BackupInfo {
     pub full: Option<FullSnapshotInfo>,
     /// Whether a full snapshot is being uploaded.
     pub full_under_way: bool,
-    /// Objects in the archive, without those that are dropped but not yet deleted. Unknown while `full` is `null`:
-    /// ignore the number then.
-    pub objects: u64,
-    /// Their stored size in bytes. Unknown while `full` is `null`.
-    pub bytes: u64,
+    /// Objects in the archive, without those that are dropped but not yet deleted; `null` until a node has found any.
+    pub objects: Option<u64>,
+    /// Their stored size in bytes; `null` if `objects` is.
+    pub bytes: Option<u64>,
     /// Why nodes fail to archive, if some do.
     pub troubles: Vec<ArchivingFailureInfo>,
     /// Where the target is defined.
@@ -229,32 +228,22 @@ pub struct BackupRunReply {
     pub node: u64,
 }
 
-/// The active alarms.
+/// The active alarms, and the last fault of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AlarmsReply {
     /// The alarms of all members that answered.
     pub alarms: Vec<AlarmInfo>,
     /// The names of members that did not respond, and whose alarms are unknown.
     pub silent: Vec<String>,
-}
-
-/// The active alarms, and the last fault of a replica.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[schema(as = AlarmsReply)]
-pub(crate) struct AlarmsAndFault {
-    /// The alarms of all members that answered.
-    pub(crate) alarms: Vec<AlarmInfo>,
-    /// The names of members that did not respond, and whose alarms are unknown.
-    pub(crate) silent: Vec<String>,
     /// Present if a replica has ever been wrong. Data that was read before this revision may have come from it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) fault_revision: Option<u64>,
+    pub fault_revision: Option<u64>,
     /// The log index of the last membership change, if there was one since the bootstrap.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) membership_index: Option<u64>,
+    pub membership_index: Option<u64>,
     /// The revision of the next write, if it skips revisions after a promotion or a migration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) next_revision: Option<u64>,
+    pub next_revision: Option<u64>,
 }
 
 /// An active alarm.

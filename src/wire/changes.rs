@@ -106,8 +106,9 @@ pub(crate) struct UndoReply {
     /// How many keys of this page prevent an all-or-nothing undo.
     #[serde(default)]
     pub(crate) conflict_count: u64,
-    /// How many keys of this page are changed or deleted although they are on a live lease. Older nodes omit it.
-    pub(crate) leased_count: Option<u64>,
+    /// How many keys of this page are changed or deleted although they are on a live lease.
+    #[serde(default)]
+    pub(crate) leased_count: u64,
     /// The first 20 of those keys.
     #[serde(default)]
     pub(crate) leased_items: Vec<UndoItem>,

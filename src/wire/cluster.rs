@@ -5,6 +5,7 @@ use utoipa::ToSchema;
 
 use super::backups::AlarmInfo;
 use super::quotas::QuotaInfo;
+use super::{WitnessInfo, ZoneStatus};
 use crate::types::{Member, NodeId};
 
 /// The current Raft role of a node.
@@ -303,8 +304,15 @@ pub struct ClusterReply {
     pub view: ViewSource,
     /// The members by id.
     pub members: Vec<MemberInfo>,
-    /// The quorum status.
+    /// The quorum status. It counts a witness as a voter.
     pub quorum: QuorumInfo,
+    /// One entry per zone, by name. Members without a zone are listed under an empty name.
+    #[serde(default)]
+    #[schema(required)]
+    pub zones: Vec<ZoneStatus>,
+    /// The witness, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<WitnessInfo>,
 }
 
 /// A request to transfer leadership.

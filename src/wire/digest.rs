@@ -23,6 +23,8 @@ pub struct DigestReply {
     pub digest: String,
     /// The last key that was hashed, if the range has more keys.
     pub last: Option<Bytes>,
+    /// Whether a majority of the voters has the same hash; `None` unless the request asked for that.
+    pub confirmed: Option<bool>,
 }
 
 /// A hash of keys and values.
@@ -39,38 +41,31 @@ struct DigestReplyFields {
     /// The last of them in base64, if there are more and it is not UTF-8.
     last_base64: Option<String>,
     /// Only with `confirm`: true if a majority of the voters has the same hash, false if there is no replica to ask.
-    #[expect(dead_code, reason = "for the schema; `ConfirmedDigest` reads it")]
     confirmed: Option<bool>,
 }
 
 schema_of!(DigestReply, DigestReplyFields, "DigestReply");
-
-/// A [`DigestReply`] with the result of `confirm`.
-#[derive(Debug, serde::Serialize, Deserialize)]
-pub(crate) struct ConfirmedDigest {
-    #[serde(flatten)]
-    pub(crate) reply: DigestReply,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) confirmed: Option<bool>,
-}
 
 impl TryFrom<DigestReplyFields> for DigestReply {
     type Error = String;
 
     fn try_from(raw: DigestReplyFields) -> Result<Self, String> {
         let last = bytestring::take(LAST, raw.last, raw.last_base64)?;
-        Ok(Self { revision: raw.revision, keys: raw.keys, digest: raw.digest, last })
+        Ok(Self { revision: raw.revision, keys: raw.keys, digest: raw.digest, last, confirmed: raw.confirmed })
     }
 }
 
 impl Serialize for DigestReply {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut out = to.serialize_struct("DigestReply", 4)?;
+        let mut out = to.serialize_struct("DigestReply", 5)?;
         out.serialize_field("revision", &self.revision)?;
         out.serialize_field("keys", &self.keys)?;
         out.serialize_field("digest", &self.digest)?;
         if let Some(last) = &self.last {
             bytestring::put(&mut out, LAST, last)?;
+        }
+        if let Some(confirmed) = &self.confirmed {
+            out.serialize_field("confirmed", confirmed)?;
         }
         out.end()
     }

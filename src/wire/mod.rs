@@ -42,7 +42,6 @@ mod verify;
 mod watch;
 mod witness;
 
-pub(crate) use backups::AlarmsAndFault;
 pub use backups::{
     AlarmInfo, AlarmsReply, ArchivingFailureInfo, BackupChangeReply, BackupDeclaration, BackupInfo, BackupOrigin,
     BackupRunReply, BackupsReply, FailedCheckInfo, FullSnapshotInfo, StoreInfo, VerificationInfo,
@@ -62,7 +61,6 @@ pub use cluster::{
 };
 pub(crate) use compare::RANGE_IN_RANGE;
 pub use compare::{Compare, CompareOperator, CompareTarget};
-pub(crate) use digest::ConfirmedDigest;
 pub use digest::DigestReply;
 pub use events::{ClusterEventInfo, ClusterEventsReply};
 pub use kv::{DeleteReply, Listing, PutReply, RawBytes, Record};
@@ -74,7 +72,7 @@ pub use operation::{
 };
 pub(crate) use overview::{AnySyncsReply, AnyTransferReply};
 pub use overview::{
-    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, ClusterOverview, LeaderSyncsReply, MirroredPrefix,
+    ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, LeaderSyncsReply, MirroredPrefix,
     PermissionsReply, RestoreWindow, TransferPreview, ZoneStatus,
 };
 pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
@@ -84,7 +82,6 @@ pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, Rol
 pub use selector::Selector;
 pub use series::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 pub use settings::SettingsReply;
-pub(crate) use settings::SettingsReport;
 pub use syncs::{ComparedInfo, SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 pub(crate) use syncs::{CopiedCounts, StandbyReply, StandbyWarningInfo};
 pub(crate) use syntax::{SyntaxErrorInfo, SyntaxReply};

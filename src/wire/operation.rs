@@ -1,6 +1,6 @@
 //! JSON types of the operations in a transaction.
 //!
-//! Options added after the first release use the same JSON operation names but separate Rust types.
+//! An operation with further options has the same JSON name, and a Rust type of its own.
 
 use std::borrow::Cow;
 
@@ -97,36 +97,13 @@ impl TryFrom<TxnOpFields> for TxnOp {
     }
 }
 
-/// Lets the operation types of the first release be deserialized on their own, outside a [`TxnOp`].
-macro_rules! plain {
-    ($type:ident, $fields:ident, $variant:ident) => {
-        impl TryFrom<$fields> for $type {
-            type Error = String;
-
-            fn try_from(raw: $fields) -> Result<Self, String> {
-                match TxnOp::try_from(raw)? {
-                    TxnOp::$variant(plain) => Ok(plain),
-                    _ => {
-                        Err(concat!("the operation has fields that ", stringify!($type), " lacks; parse it as a TxnOp")
-                            .to_owned())
-                    }
-                }
-            }
-        }
-    };
-}
-plain!(TxnPut, TxnPutFields, Put);
-plain!(TxnGet, TxnGetFields, Get);
-plain!(TxnDelete, TxnDeleteFields, Delete);
-
 schema_of!(TxnOp, TxnOpSchema, "TxnOp");
 schema_of!(TxnPut, TxnPutFields, "TxnPut");
 schema_of!(TxnGet, TxnGetFields, "TxnGet");
 schema_of!(TxnDelete, TxnDeleteFields, "TxnDelete");
 
 /// A put inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnPutFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnPut {
     /// The key.
     pub key: Bytes,
@@ -236,8 +213,7 @@ impl Serialize for TxnUpdate {
 }
 
 /// A read inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnGetFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnGet {
     /// Which keys.
     pub selector: Selector,
@@ -439,8 +415,7 @@ impl Serialize for TxnQuery {
 }
 
 /// A delete inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnDeleteFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnDelete {
     /// Which keys.
     pub selector: Selector,

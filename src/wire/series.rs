@@ -26,8 +26,6 @@ pub struct SeriesReply {
 pub enum SeriesStatus {
     /// The member reported its series.
     Ok,
-    /// It runs a version that keeps no series.
-    Older,
     /// It did not respond in time.
     #[serde(other)]
     Silent,

@@ -13,18 +13,7 @@ pub struct SettingsReply {
     /// node that is embedded in another program.
     #[schema(value_type = Object)]
     pub settings: BTreeMap<String, Value>,
-}
-
-/// The settings that a node runs with.
-// `SettingsReply` is released, so it can't get the new field.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
-#[schema(as = SettingsReply)]
-pub(crate) struct SettingsReport {
-    /// Each setting by its key in the configuration file; `null` if it is not set and has no fixed default. Empty for a
-    /// node that is embedded in another program.
-    #[schema(value_type = Object)]
-    pub(crate) settings: BTreeMap<String, Value>,
     /// etcd's data directory, if the node was migrated in place, and etcd can still start there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) unretired_etcd_dir: Option<String>,
+    pub unretired_etcd_dir: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! The JSON response of a transaction. Operations of the first release keep their responses byte for byte.
+//! The JSON response of a transaction.
 
 use std::borrow::Cow;
 
@@ -22,7 +22,7 @@ pub struct TxnReply {
     pub responses: Vec<TxnOpReply>,
 }
 
-/// The response to one operation. Variants added later use the same JSON names, with more fields.
+/// The response to one operation. A variant with more fields has the same JSON name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", from = "TxnOpReplyFields")]
 pub enum TxnOpReply {

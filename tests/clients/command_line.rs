@@ -90,7 +90,7 @@ const BACKUPS: &str = r#"{"backups":[
      "proofs":{"verified_unix_ms":null,"read_unix_ms":null,"drilled_unix_ms":null,"drills_here":true,"drill_error":"no room",
                "failed":{"time_unix_ms":1700000000000,"finding":"drill: x is missing"}}},
     {"name":"old","url":"file:///srv/old","encrypted":true,"durable":false,"active":null,"candidates":[],"archived_index":null,
-     "archived_revision":null,"rpo_ms":null,"full":null,"full_under_way":false,"objects":0,"bytes":0,"troubles":[],"origin":"api",
+     "archived_revision":null,"rpo_ms":null,"full":null,"full_under_way":false,"objects":null,"bytes":null,"troubles":[],"origin":"api",
      "declared":{"name":"old","url":"file:///srv/old"},"idle":"it was declared in the cluster 7","errors":0,"held_entries":null,
      "proofs":null}]}"#;
 

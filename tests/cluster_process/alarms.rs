@@ -38,7 +38,7 @@ pub(crate) async fn await_no_alarms(node: &Member) {
     loop {
         let output = alarms(node, &["--output", "json"]);
         let reply = serde_json::Deserializer::from_str(&output).into_iter::<AlarmsReply>().next();
-        if let Some(Ok(AlarmsReply { alarms, silent })) = reply
+        if let Some(Ok(AlarmsReply { alarms, silent, .. })) = reply
             && silent.is_empty()
             && alarms.iter().all(|alarm| alarm.name.starts_with("disk_"))
         {

@@ -277,7 +277,7 @@ async fn the_encrypted_archive_has_every_acknowledged_write_and_merges_small_obj
     let archived = Archived::start(&more, &[]).await;
     let mut load = Load::start(&archived.cluster.endpoints(), 4);
     load.acknowledged(400).await;
-    archived.until("objects are merged", |info| info.archived_index > Some(0) && info.objects > 2).await;
+    archived.until("objects are merged", |info| info.archived_index > Some(0) && info.objects > Some(2)).await;
     sleep(Duration::from_secs(12)).await;
     let outcomes = load.stop().await;
     archived.check(&outcomes, &private).await;

@@ -13,7 +13,7 @@ use crate::api::response::problem::{BodyErrorResponses, Failure};
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
 use crate::wire::{
-    AlarmInfo, AlarmsAndFault, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
+    AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
     BackupsReply, Invalid, Problem,
 };
 
@@ -214,7 +214,7 @@ pub(in crate::api) async fn run_backup(api: &Api, call: &mut Call, body: Body) -
 ///
 /// The alarms of all members, each with a recommended action.
 #[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
-    (status = 200, description = "all active alarms", body = AlarmsAndFault),
+    (status = 200, description = "all active alarms", body = AlarmsReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -226,5 +226,5 @@ pub(in crate::api) async fn list_alarms(api: &Api, call: &Call) -> Result<Respon
     let fault_revision = monitoring.fault_revision();
     let membership_index = monitoring.membership_index();
     let next_revision = monitoring.revision_after_skip();
-    json(StatusCode::OK, &AlarmsAndFault { alarms, silent, fault_revision, membership_index, next_revision })
+    json(StatusCode::OK, &AlarmsReply { alarms, silent, fault_revision, membership_index, next_revision })
 }

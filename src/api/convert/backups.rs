@@ -71,8 +71,8 @@ impl From<node::BackupTargetStatus> for BackupInfo {
                 bytes: full.bytes,
             }),
             full_under_way: target.full_under_way,
-            objects: target.objects.0,
-            bytes: target.objects.1,
+            objects: target.objects.map(|(count, _)| count),
+            bytes: target.objects.map(|(_, bytes)| bytes),
             troubles: target.troubles.into_iter().map(trouble).collect(),
             origin: match target.origin {
                 node::BackupOrigin::Config => BackupOrigin::Config,

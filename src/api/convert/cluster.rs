@@ -107,6 +107,8 @@ impl From<node::ClusterStatus> for ClusterReply {
             },
             quorum: QuorumInfo::of(&members),
             members,
+            zones: Vec::new(),
+            witness: None,
         }
     }
 }

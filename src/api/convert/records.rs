@@ -1,10 +1,10 @@
 //! Converts records, changes, key histories, digests and transaction results to JSON types.
 
-use crate::state::{self, Change, Digest, VersionedRecord};
+use crate::state::{self, Change, VersionedRecord};
 use crate::types::{Key, LeaseId, Revision, WallTime};
 use crate::wire::{
-    DeletedReply, DeletedWithPrevReply, DigestReply, GetReply, GrantedReply, HistoryPage, KeyVersion, NestedTxnReply,
-    OlderVersions, PutReply, QueryReply, Record, TxnOpReply, TxnReply, UpdatedReply, VersionKind, WatchEvent,
+    DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, HistoryPage, KeyVersion, NestedTxnReply, OlderVersions,
+    PutReply, QueryReply, Record, TxnOpReply, TxnReply, UpdatedReply, VersionKind, WatchEvent,
 };
 
 impl PutReply {
@@ -93,17 +93,6 @@ impl HistoryPage {
             next_revision,
             older,
         }
-    }
-}
-
-impl DigestReply {
-    /// Converts a digest that the state machine computed at `revision`.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(revision: Revision, digest: Digest) -> Self {
-        let keys = digest.keys;
-        let text = digest.to_hex();
-        Self { revision: revision.get(), keys, digest: text, last: digest.last.map(Key::into_bytes) }
     }
 }
 

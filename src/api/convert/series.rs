@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::node::{ClusterSeries, MemberResponse, SERIES_POINTS_MAX, SERIES_STEP, Sample};
+use crate::node::{ClusterSeries, SERIES_POINTS_MAX, SERIES_STEP, Sample};
 use crate::wire::{LinkInfo, MemberSeries, SeriesReply, SeriesStatus, SeriesValues};
 
 impl SeriesReply {
@@ -13,12 +13,9 @@ impl SeriesReply {
         let step_seconds = SERIES_STEP.as_secs();
         let mut members = Vec::new();
         let mut links = Vec::new();
-        for (id, member, response) in &cluster.members {
-            let (status, report) = match response {
-                MemberResponse::Report(report) => (SeriesStatus::Ok, Some(report)),
-                MemberResponse::Older => (SeriesStatus::Older, None),
-                MemberResponse::Silent => (SeriesStatus::Silent, None),
-            };
+        for (id, member, report) in &cluster.members {
+            let report = report.as_ref();
+            let status = if report.is_some() { SeriesStatus::Ok } else { SeriesStatus::Silent };
             members.push(MemberSeries {
                 id: id.get(),
                 name: member.name.clone(),

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use serde_json::json;
 
+use crate::node::ClusterStatus;
 use crate::node::{Change, WitnessStatus};
 use crate::types::NodeId;
-use crate::wire::{AddWitnessRequest, ClusterOverview, ClusterReply, MemberRole, QuorumInfo, WitnessInfo};
+use crate::wire::{AddWitnessRequest, ClusterReply, MemberRole, QuorumInfo, WitnessInfo};
 
 impl AddWitnessRequest {
     pub(crate) fn into_change(self) -> Change {
@@ -20,9 +21,10 @@ impl AddWitnessRequest {
     }
 }
 
-impl ClusterOverview {
-    pub(crate) fn new(mut cluster: ClusterReply, witness: Option<WitnessStatus>) -> Self {
-        let Some(witness) = witness else { return Self { zones: cluster.zones(), cluster, witness: None } };
+impl ClusterReply {
+    pub(crate) fn new(status: ClusterStatus, witness: Option<WitnessStatus>) -> Self {
+        let mut cluster = Self::from(status);
+        let Some(witness) = witness else { return Self { zones: cluster.count_zones(), ..cluster } };
         let reachable_outside = |zone: Option<&str>| -> BTreeSet<NodeId> {
             let voters = cluster.members.iter().filter(|member| member.role == MemberRole::Voter && member.reachable);
             voters.filter(|voter| Some(voter.zone.as_str()) != zone).map(|voter| NodeId::new(voter.id)).collect()
@@ -34,7 +36,7 @@ impl ClusterOverview {
         let needed = voters / 2 + 1;
         let spare = if replicas.is_empty() { reachable.saturating_sub(needed) } else { 0 };
         cluster.quorum = QuorumInfo { voters, needed, reachable, spare };
-        let mut zones = cluster.zones();
+        let mut zones = cluster.count_zones();
         for zone in &mut zones {
             zone.may_fail_now = votes(reachable_outside(Some(&zone.zone))) >= needed;
         }
@@ -47,6 +49,6 @@ impl ClusterOverview {
             replicas: replicas.into_iter().map(NodeId::get).collect(),
             unreachable_from: reachable_outside(None).into_iter().filter(has_error).map(NodeId::get).collect(),
         };
-        Self { cluster, zones, witness: Some(witness) }
+        Self { zones, witness: Some(witness), ..cluster }
     }
 }

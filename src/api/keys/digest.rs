@@ -11,9 +11,10 @@ use crate::api::request::call::{Call, json};
 use crate::api::request::freshness;
 use crate::api::response::problem::Failure;
 use crate::node::{DigestScope, ReadError};
+use crate::types::Key;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{self, KeyRange};
-use crate::wire::{ConfirmedDigest, DigestReply, Problem, Selector};
+use crate::wire::{DigestReply, Problem, Selector};
 
 const PARAMETERS: &[&str] =
     &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
@@ -72,5 +73,7 @@ pub(in crate::api) async fn get_digest(api: &Api, call: &mut Call) -> Result<Res
         true => Some(Box::pin(api.service().maintenance.confirm_digest(scope, &digest, deadline)).await?),
         false => None,
     };
-    json(StatusCode::OK, &ConfirmedDigest { reply: DigestReply::from_state(revision, digest), confirmed })
+    let hex = digest.to_hex();
+    let last = digest.last.map(Key::into_bytes);
+    json(StatusCode::OK, &DigestReply { revision: revision.get(), keys: digest.keys, digest: hex, last, confirmed })
 }

@@ -158,7 +158,7 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
         atomic: page.is_atomic(),
         single_transaction: page.is_single_transaction,
         conflict_count: page.conflicts().count() as u64,
-        leased_count: Some(page.leased.len() as u64),
+        leased_count: page.leased.len() as u64,
         leased_items: page.leased.iter().take(SAMPLE_KEYS as usize).map(item).collect(),
         warning: (!page.leased.is_empty()).then(|| LEASE_WARNING.to_owned()),
         counts: counts.into_iter().map(|(action, count)| (action.to_owned(), count)).collect(),

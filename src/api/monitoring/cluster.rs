@@ -13,7 +13,7 @@ use crate::api::response::problem::{BodyErrorResponses, Failure};
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{
-    AnyTransferReply, ClusterOverview, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply,
+    AnyTransferReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply,
     TransferPreview,
 };
 
@@ -34,7 +34,7 @@ pub(in crate::api) fn get_status(api: &Api, call: &Call) -> Result<Response, Fai
 ///
 /// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
-    (status = 200, description = "the members and their status", body = ClusterOverview),
+    (status = 200, description = "the members and their status", body = ClusterReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
         body = Problem, content_type = "application/problem+json"),
@@ -43,7 +43,7 @@ pub(in crate::api) async fn get_cluster(api: &Api, call: &Call) -> Result<Respon
     call.query(&[])?;
     let cluster = api.service().monitoring.cluster(&call.caller).await?;
     let witness = api.service().monitoring.witness(&call.caller, &cluster).await?;
-    json(StatusCode::OK, &ClusterOverview::new(cluster.into(), witness))
+    json(StatusCode::OK, &ClusterReply::new(cluster, witness))
 }
 
 /// Transfer leadership

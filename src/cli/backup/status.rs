@@ -92,8 +92,6 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         (at, _) => known(at.map(ago)),
     };
     let full = backup.full.map(|full| ago(full.time_unix_ms));
-    // A node that was just chosen to archive reports 0 objects until it has read the archive.
-    let is_known = backup.full.is_some() || backup.objects > 0;
     let store = if backup.encrypted { backup.url.clone() } else { format!("{} (NOT encrypted)", backup.url) };
     vec![
         backup.name.clone(),
@@ -105,8 +103,8 @@ fn row(backup: &BackupInfo) -> Vec<String> {
         last_check("verify", proofs.and_then(|proofs| proofs.verified_unix_ms)),
         last_check("drill", proofs.and_then(|proofs| proofs.drilled_unix_ms)),
         known(backup.held_entries),
-        known(is_known.then_some(backup.objects)),
-        known(is_known.then_some(backup.bytes)),
+        known(backup.objects),
+        known(backup.bytes),
     ]
 }
 
@@ -154,22 +152,21 @@ impl Run {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
     #[test]
     fn the_size_of_an_archive_is_unknown_until_a_node_has_read_it() {
-        let size = |active: Option<u64>, full: Value, objects: u64| {
+        let size = |objects: Option<u64>| {
             let backup = json!({
-                "name": "main", "url": "s3://bucket", "encrypted": true, "durable": true, "active": active,
-                "candidates": [1], "full": full, "full_under_way": false, "objects": objects, "bytes": objects * 100,
+                "name": "main", "url": "s3://bucket", "encrypted": true, "durable": true, "active": 1,
+                "candidates": [1], "full_under_way": false, "objects": objects, "bytes": objects.map(|count| count * 100),
                 "troubles": [], "origin": "api", "errors": 0,
             });
             row(&serde_json::from_value(backup).unwrap()).split_off(9)
         };
-        assert_eq!(size(None, Value::Null, 0), ["-", "-"]);
-        assert_eq!(size(Some(1), Value::Null, 0), ["-", "-"]);
-        assert_eq!(size(None, json!({"revision": 1, "time_unix_ms": 1, "bytes": 100}), 3), ["3", "300"]);
+        assert_eq!(size(None), ["-", "-"]);
+        assert_eq!(size(Some(3)), ["3", "300"]);
     }
 }

@@ -10,8 +10,8 @@ use crate::client::MemberOptions;
 use crate::config::{BaseUrl, HostPort, Name};
 use crate::types::NodeId;
 use crate::wire::{
-    AddMemberRequest, AddWitnessRequest, ClusterOverview, ClusterReply, MemberChangeReply, MemberInfo, MemberRole,
-    PendingChange, QuorumReport, UpdateMemberRequest, ViewSource,
+    AddMemberRequest, AddWitnessRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange,
+    QuorumReport, UpdateMemberRequest, ViewSource,
 };
 
 /// List, add, remove and update cluster members
@@ -172,10 +172,9 @@ impl MemberCommand {
             Self::Add(add) => add.run(global).await,
             Self::Remove(MemberRemove { member, how }) => {
                 let client = global.client()?;
-                let overview = client.cluster_overview().await?.value;
+                let cluster = client.cluster().await?.value;
                 // A member can have the name "witness" too.
-                let id =
-                    find(&overview.cluster, &member).or_else(|error| find_witness(&overview, &member).ok_or(error))?;
+                let id = find(&cluster, &member).or_else(|error| find_witness(&cluster, &member).ok_or(error))?;
                 let reply = client.remove_member(id, how.into()).await?.value;
                 let done =
                     if reply.done { "is removed" } else { "is demoted, and will be removed once it has been notified" };
@@ -210,14 +209,14 @@ impl MemberAdd {
             let (name, value) = option.split_once('=').ok_or_else(invalid)?;
             witness.options.insert(name.to_owned(), value.to_owned());
         }
-        let overview = client.cluster_overview().await?.value;
+        let cluster = client.cluster().await?.value;
         // An interrupted replacement leaves no witness, and must be repeatable.
         if let Some(old) =
-            self.replaces.filter(|old| overview.witness.is_some() || (old != "witness" && old.parse::<u64>().is_err()))
+            self.replaces.filter(|old| cluster.witness.is_some() || (old != "witness" && old.parse::<u64>().is_err()))
         {
             let refusal =
                 || Failure::refused(format!("{old} is not the witness; a witness can replace only 'witness'"));
-            witness.replaces = Some(find_witness(&overview, &old).ok_or_else(refusal)?.get());
+            witness.replaces = Some(find_witness(&cluster, &old).ok_or_else(refusal)?.get());
         }
         show(global, "the witness", &client.add_witness(&witness, self.how.dry_run).await?.value, "is a voter")
     }
@@ -283,11 +282,10 @@ fn quorum_row(when: &str, report: &QuorumReport) -> Vec<String> {
 }
 
 async fn list(global: &Global) -> Result<(), Failure> {
-    let overview = global.client()?.cluster_overview().await?.value;
-    let cluster = &overview.cluster;
+    let cluster = &global.client()?.cluster().await?.value;
     let mut out = global.out();
     if out.format == Format::Json {
-        if overview.witness.is_some() { out.json(&overview) } else { out.json(cluster) }?;
+        out.json(cluster)?;
         return out.finish();
     }
     let columns = ["ID", "NAME", "ROLE", "ZONE", "PRIORITY", "PEER", "CLIENT", "REACHABLE", "LAG", "RTT", "VERSION"];
@@ -316,7 +314,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     }
     out.table(&columns, rows)?;
     out.finish()?;
-    if let Some(witness) = crate::diagnosis::witness::describe(&overview) {
+    if let Some(witness) = crate::diagnosis::witness::describe(cluster) {
         note(&witness);
     }
     if cluster.view == ViewSource::Local {
@@ -325,8 +323,8 @@ async fn list(global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-fn find_witness(overview: &ClusterOverview, wanted: &str) -> Option<NodeId> {
-    let id = overview.witness.as_ref()?.id;
+fn find_witness(cluster: &ClusterReply, wanted: &str) -> Option<NodeId> {
+    let id = cluster.witness.as_ref()?.id;
     (wanted == "witness" || wanted == id.to_string()).then(|| NodeId::new(id))
 }
 
@@ -441,7 +439,16 @@ mod tests {
         };
         let members: Vec<_> = members.iter().map(member).collect();
         let quorum = QuorumInfo::of(&members);
-        ClusterReply { cluster_id: 1, term: 1, leader: None, view: ViewSource::Local, members, quorum }
+        ClusterReply {
+            cluster_id: 1,
+            term: 1,
+            leader: None,
+            view: ViewSource::Local,
+            members,
+            quorum,
+            zones: Vec::new(),
+            witness: None,
+        }
     }
 
     #[test]

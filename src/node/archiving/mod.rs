@@ -170,8 +170,8 @@ pub struct BackupTargetStatus {
     pub full: Option<ArchivedSnapshot>,
     /// Whether a full snapshot is being uploaded, or has been requested.
     pub full_under_way: bool,
-    /// The number of objects in the archive, and their total size in bytes.
-    pub objects: (u64, u64),
+    /// The number of objects in the archive, and their total size in bytes; `None` until a node has found any.
+    pub objects: Option<(u64, u64)>,
     /// The ongoing failures, by node.
     pub troubles: Vec<(NodeId, ArchivingFailure)>,
     /// Whether the target is configured or declared.
@@ -595,7 +595,8 @@ impl BackupTargetStatus {
         // The archiving node has the most recent view of the archive.
         if reported.active || self.full.is_none() {
             self.full = reported.full;
-            self.objects = (reported.objects, reported.object_bytes);
+            // A node reports zero until it has read the archive.
+            self.objects = (reported.objects > 0).then_some((reported.objects, reported.object_bytes));
             self.held_entries = reported.held_entries;
         }
         self.errors = self.errors.saturating_add(reported.errors);

@@ -4,8 +4,7 @@
 //! 0xFA | version (1) | postcard of Recipient, or of SeriesReport
 //! ```
 //!
-//! An older member takes the request for a Raft message of a newer format, and responds with a refusal. All members are
-//! asked at once. A result is reused for [`REUSE`], so many callers cause no more peer traffic than one.
+//! All members are asked at once. A result is reused for [`REUSE`], so many callers cause no more peer traffic than one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,22 +60,13 @@ pub(crate) struct Link {
     pub(crate) usual_rtt_us: Option<u64>,
 }
 
-/// A member's response.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) enum MemberResponse {
-    Report(SeriesReport),
-    /// It did not respond in time.
-    Silent,
-    /// The member runs an older release that records no time series.
-    Older,
-}
-
 /// Each member's metrics for the last hour, aligned to one time grid of [`POINTS_MAX`] sampling steps.
 #[derive(Debug)]
 pub(crate) struct ClusterSeries {
     /// The beginning of the first step, by this node's clock.
     pub(crate) start_unix_ms: u64,
-    pub(crate) members: Vec<(NodeId, Member, MemberResponse)>,
+    /// The report is `None` if the member did not respond in time.
+    pub(crate) members: Vec<(NodeId, Member, Option<SeriesReport>)>,
 }
 
 /// Requests the other members' metric time series, and answers their requests.
@@ -116,10 +106,10 @@ impl SeriesExchange {
         let step_ms = STEP.as_secs() * 1_000;
         let asked = peers.raft.roster().members.into_iter().map(|(id, member)| async move {
             let mut response = match id == peers.raft.id() {
-                true => MemberResponse::Report(self.local_report()),
+                true => Some(self.local_report()),
                 false => Self::ask(peers, id, &member.peer_addr).await,
             };
-            if let MemberResponse::Report(report) = &mut response {
+            if let Some(report) = &mut response {
                 report.samples = series::align(&report.samples, report.age_ms, now_ms);
             }
             (id, member, response)
@@ -128,15 +118,10 @@ impl SeriesExchange {
         ClusterSeries { start_unix_ms, members: join_all(asked).await }
     }
 
-    async fn ask(peers: &Peers, to: NodeId, peer_addr: &str) -> MemberResponse {
+    async fn ask(peers: &Peers, to: NodeId, peer_addr: &str) -> Option<SeriesReport> {
         let deadline = clock::now() + peers.timers.election_min.max(ASK_TIMEOUT_MIN);
-        match peers.call(to, peer_addr, &SeriesRequest, deadline).await {
-            Ok(response) => response.map_or(MemberResponse::Older, MemberResponse::Report),
-            Err(error) => {
-                tracing::debug!(%error, "a member did not report its series");
-                MemberResponse::Silent
-            }
-        }
+        let response = peers.call(to, peer_addr, &SeriesRequest, deadline).await;
+        response.inspect_err(|error| tracing::debug!(%error, "a member did not report its series")).ok()?.ok()
     }
 
     fn local_report(&self) -> SeriesReport {

@@ -9,13 +9,11 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use super::exchange::MemberResponse;
 use super::sampler::{Sampler, SamplerParts};
 use super::{STEP, steps};
 use crate::clock::{self, Instant};
 use crate::host::{HostGuard, SimulatedHost};
 use crate::node::alarms::Board;
-use crate::node::peer_call::MessageType;
 use crate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin};
 use crate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig};
 use crate::state::{Principal, Txn, TxnOp};
@@ -32,7 +30,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 struct Faults {
     distant: Option<String>,
     without_appends: Option<String>,
-    older: Option<String>,
 }
 
 struct FaultyTransport(MemoryTransport, Arc<Mutex<Faults>>);
@@ -42,16 +39,12 @@ impl Transport for FaultyTransport {
         &'a self,
         peer: &'a str,
         channel: Channel,
-        mut request: Bytes,
+        request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         let faults = self.1.lock();
         if channel == Channel::Append && faults.without_appends.as_deref() == Some(peer) {
             return self.0.call("nowhere", channel, request, deadline);
-        }
-        if MessageType::of(&request) == Some(MessageType::Series) && faults.older.as_deref() == Some(peer) {
-            // Simulate an older release by using a message type that this release does not know either.
-            request = [&[0xEF][..], &request[1..]].concat().into();
         }
         self.0.call(peer, channel, request, deadline)
     }
@@ -189,8 +182,7 @@ async fn the_leader_warns_of_a_slow_link_and_of_a_member_that_falls_behind() {
 
     let distant = cluster.name(1);
     let behind = cluster.name(2);
-    *cluster.faults.lock() =
-        Faults { distant: Some(distant.clone()), without_appends: Some(behind.clone()), older: None };
+    *cluster.faults.lock() = Faults { distant: Some(distant.clone()), without_appends: Some(behind.clone()) };
     assert_eq!(run(7, 4).await, [format!("member_lag_growing {behind}"), format!("member_link_slow {distant}")]);
     let lag = metric(&cluster.nodes[0].1, &format!("quorate_member_lag_entries{{member=\"{behind}\"}}"));
     assert!(lag.unwrap() >= (steps(7) * 4) as f64, "{lag:?}");
@@ -201,7 +193,7 @@ async fn the_leader_warns_of_a_slow_link_and_of_a_member_that_falls_behind() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn cluster_time_series_need_no_leader_and_mark_members_that_are_unreachable_or_run_an_older_release() {
+async fn cluster_time_series_need_no_leader_and_mark_members_that_are_unreachable() {
     let cluster = Cluster::start(&["n1", "n2", "n3"]).await;
     cluster.put("key".into(), 1).await;
     sleep(STEP * 2).await;
@@ -211,14 +203,10 @@ async fn cluster_time_series_need_no_leader_and_mark_members_that_are_unreachabl
             .map(|at| series.members.iter().find(|(_, member, _)| member.name == cluster.name(at)).unwrap().2.clone())
     };
     for response in responses().await {
-        let MemberResponse::Report(report) = response else { panic!("{response:?}") };
+        let report = response.unwrap();
         assert_eq!(report.samples.iter().flatten().map(|sample| sample.revision).collect::<Vec<_>>(), [1, 1]);
         assert_eq!(report.links.iter().map(|link| link.rtt_us).collect::<Vec<_>>(), [Some(1_000); 2]);
     }
-
-    cluster.faults.lock().older = Some(cluster.name(1));
-    sleep(STEP).await;
-    assert_eq!(responses().await[1], MemberResponse::Older);
 
     // The requests arrive, and the responses are lost.
     [1, 2].into_iter().for_each(|at| cluster.network.cut(&cluster.name(at), &cluster.name(0)));
@@ -227,5 +215,5 @@ async fn cluster_time_series_need_no_leader_and_mark_members_that_are_unreachabl
     let asked = clock::now();
     let all = join_all((0..10).map(|_| responses())).await;
     assert!(asked.elapsed() < Duration::from_secs(2), "callers share one round");
-    assert!(matches!(all[9], [MemberResponse::Report(_), MemberResponse::Silent, MemberResponse::Silent]));
+    assert!(matches!(all[9], [Some(_), None, None]));
 }

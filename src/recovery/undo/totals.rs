@@ -31,7 +31,7 @@ impl Totals {
         for UndoItem { action, key } in page.items {
             self.actions.entry(action).or_default().name(&key);
         }
-        self.leased.count += page.leased_count.unwrap_or(0);
+        self.leased.count += page.leased_count;
         for item in &page.leased_items {
             self.leased.name(&item.key);
         }

@@ -261,7 +261,7 @@ def an_archive_that_no_node_has_read_is_not_shown_as_empty(console: Console) -> 
     def forget_contents(route: Route) -> None:
         reply = console.lab.call("GET", "/v1/backups")
         for backup in reply["backups"]:
-            backup |= {"active": 1, "archived_revision": None, "full": None, "objects": 0, "bytes": 0}
+            backup |= {"active": 1, "archived_revision": None, "full": None, "objects": None, "bytes": None}
         route.fulfill(json=reply)
 
     with target(console.lab, "unread", "unread"):

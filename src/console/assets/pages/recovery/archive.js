@@ -31,8 +31,8 @@ import { restorePanel } from "./restore.js";
  * @property {number | null} rpo_ms
  * @property {{ time_unix_ms: number, bytes: number } | null} full
  * @property {boolean} full_under_way
- * @property {number} objects
- * @property {number} bytes
+ * @property {number | null} objects
+ * @property {number | null} bytes
  * @property {{ node: number, since_unix_ms: number, error: string }[]} troubles
  * @property {string | null} idle
  * @property {Checks | null} proofs
@@ -96,7 +96,11 @@ function figures({ active, rpo_ms, archived_revision, full, full_under_way, obje
     ),
     stat("Last verification", when(proofs?.verified_unix_ms), proofs && read),
     stat("Last drill", when(proofs?.drilled_unix_ms), proofs && drills),
-    stat("Stored", full ? size(bytes) : isEmpty ? "–" : "Unknown", full && plural(objects, "object")),
+    stat(
+      "Stored",
+      bytes !== null ? size(bytes) : isEmpty ? "–" : "Unknown",
+      objects !== null && plural(objects, "object"),
+    ),
   );
 }
 

@@ -13,16 +13,16 @@ use super::alarms::no_space::NoSpaceAlarm;
 use super::cluster::split_guard::SplitGuard;
 use super::datadir::lineage::Phase;
 use super::lifecycle::bootstrap::LocalIdentity;
+use super::options::NodeOptions;
 use super::peer_call::Peers;
 use super::request::{QUARANTINED, ReadError, UNLOADED};
-use super::startup::search_state::{SearchSettings, SearchState};
+use super::startup::search_state::SearchState;
+use crate::audit::AuditLog;
 use crate::clock::Instant;
 use crate::host::tasks::Tasks;
 use crate::raft::{BarrierError, Fatal, Leader, RaftNode, Timers};
 use crate::transport::Transport;
 use crate::types::{ClusterId, Member, NodeId};
-
-type RaftSetting = Box<dyn Fn(&RaftNode) + Send>;
 
 /// Holds the reason once this node knows that it was removed from the cluster.
 #[derive(Clone, Default)]
@@ -54,8 +54,8 @@ pub(super) type Unreached = Arc<Mutex<Option<String>>>;
 pub(super) struct Context {
     /// The name and addresses that this process was started with.
     pub(super) member: Member,
-    /// Whether each start publishes that name and client URL.
-    pub(super) follows_settings: bool,
+    pub(super) options: NodeOptions,
+    pub(super) audit: Option<AuditLog>,
     pub(super) timers: Timers,
     pub(super) local: Arc<LocalIdentity>,
     pub(super) transport: Arc<dyn Transport>,
@@ -73,15 +73,13 @@ pub(super) struct Context {
     /// What the disk lacks, while the start waits for that.
     pub(super) start_obstacle: Mutex<Option<String>>,
     raft: OnceLock<RaftNode>,
-    /// The calls that wait for Raft to start. `set_raft` holds the lock, so that a concurrent one is not lost.
-    raft_settings: Mutex<Vec<RaftSetting>>,
 }
 
 impl Context {
     pub(super) fn new(
         member: Member,
-        follows_settings: bool,
-        search: SearchSettings,
+        options: NodeOptions,
+        audit: Option<AuditLog>,
         timers: Timers,
         local: Arc<LocalIdentity>,
         transport: Arc<dyn Transport>,
@@ -89,10 +87,11 @@ impl Context {
         let fatal = Fatal::default();
         Self {
             member,
-            follows_settings,
             timers,
             split_guard: SplitGuard::new(local.clone()),
-            search: SearchState::new(search),
+            search: SearchState::new(options.search.clone()),
+            options,
+            audit,
             local,
             transport,
             is_log_missing: AtomicBool::new(false),
@@ -104,24 +103,21 @@ impl Context {
             waits_for_peers_since: Mutex::default(),
             start_obstacle: Mutex::default(),
             raft: OnceLock::new(),
-            raft_settings: Mutex::default(),
         }
     }
 
     /// Makes Raft available to all parts. A node is started only once.
     pub(super) fn set_raft(&self, raft: RaftNode) -> &RaftNode {
-        let settings = self.raft_settings.lock();
-        settings.iter().for_each(|configure| configure(&raft));
-        self.raft.get_or_init(|| raft)
-    }
-
-    /// Calls `configure` now, or when Raft starts.
-    pub(super) fn configure_raft(&self, configure: impl Fn(&RaftNode) + Send + 'static) {
-        let mut settings = self.raft_settings.lock();
-        match self.started() {
-            Some(raft) => configure(raft),
-            None => settings.push(Box::new(configure)),
+        if self.options.read_leases {
+            raft.enable_read_leases();
         }
+        if let Some(entry) = self.options.ignore_witness_floor {
+            raft.ignore_witness_floor(entry);
+        }
+        if self.options.local_reads {
+            raft.enable_local_reads();
+        }
+        self.raft.get_or_init(|| raft)
     }
 
     /// Raft once it has started, even if this node was removed since.

@@ -26,6 +26,7 @@ mod peer_query;
 mod peer_rpc;
 mod raft_thread;
 mod request;
+mod scrape;
 mod startup;
 mod status;
 mod trends;
@@ -33,8 +34,6 @@ mod verify;
 mod witness_stores;
 
 use std::sync::{Arc, OnceLock};
-
-use tokio::runtime::Handle;
 
 pub(crate) use crate::raft::WitnessStatus;
 pub(crate) use access::{AccessPolicy, OpenTo};
@@ -120,7 +119,7 @@ use self::kv::quotas::QuotaManager;
 use self::kv::space::SpaceCheck;
 use self::kv::submit::Submitter;
 use self::lifecycle::bootstrap::LocalIdentity;
-pub(crate) use self::options::{NodeFeatures, NodeOptions};
+pub(crate) use self::options::NodeOptions;
 use self::peer_rpc::PeerRouter;
 use self::startup::open::PendingStart;
 use self::startup::operator_bootstrap::OperatorBootstrap;
@@ -144,12 +143,6 @@ pub struct Node(
 /// The parts of a node. Each owns its state and its tasks, and holds only the parts that it needs.
 struct Inner {
     context: Arc<Context>,
-    /// Where Raft runs, if it has a runtime of its own.
-    raft_runtime: Option<Handle>,
-    peer_scheme: &'static str,
-    counts_keys: bool,
-    watch_cache_bytes: usize,
-    backup_buffer_bytes: Option<usize>,
     pending_start: PendingStart,
     operator_bootstrap: OperatorBootstrap,
     datadir: Arc<DataDir>,
@@ -165,8 +158,6 @@ struct Inner {
     mirrors: Arc<mirrors::MirrorManager>,
     alarms: alarms::Board,
     events: Arc<EventExchange>,
-    audit: OnceLock<AuditLog>,
-    verify_config: OnceLock<VerifyConfig>,
     // These need Raft, so `start` creates them.
     membership: OnceLock<membership::Membership>,
     archiving: OnceLock<archiving::Archiving>,
@@ -185,11 +176,8 @@ impl Node {
         audit: Option<AuditLog>,
         options: NodeOptions,
     ) -> Self {
-        let member = config.member.clone();
-        let peer_scheme = options.peer_scheme();
-        let timers = config.raft.timers;
         let context =
-            Arc::new(Context::new(member, options.follows_settings, options.search, timers, local, transport));
+            Arc::new(Context::new(config.member.clone(), options, audit, config.raft.timers, local, transport));
         let datadir = Arc::new(DataDir::default());
         let prober = Arc::new(Prober::new(context.clone()));
         let level = Arc::new(FormatLevel::new(context.clone(), prober.clone()));
@@ -208,12 +196,10 @@ impl Node {
             view: ClusterView::new(context.clone()),
             compactions,
             quotas: Arc::new(QuotaManager::new(context.clone())),
-            auth: Arc::new(AuthState::new(context.clone(), prober.clone(), options.is_exposed, options.requires_auth)),
+            auth: Arc::new(AuthState::new(context.clone(), prober.clone())),
             mirrors: Arc::new(mirrors::MirrorManager::new(context.clone())),
             alarms: alarms::Board::new(events.clone()),
             events: Arc::new(EventExchange::new(events)),
-            audit: OnceLock::new(),
-            verify_config: OnceLock::new(),
             membership: OnceLock::new(),
             archiving: OnceLock::new(),
             leases: OnceLock::new(),
@@ -222,29 +208,16 @@ impl Node {
             operator_bootstrap: OperatorBootstrap::new(context.clone(), config.archive.clone()),
             pending_start,
             context,
-            raft_runtime: options.raft_runtime,
-            watch_cache_bytes: options.watch_cache_bytes.unwrap_or(changes::CACHE_BYTES_DEFAULT),
-            backup_buffer_bytes: options.backup_buffer_bytes,
-            peer_scheme,
-            counts_keys: options.counts_keys,
             datadir,
             prober,
             trends,
             series,
             level,
         };
-        if let Some(tls) = options.tls {
+        if let Some(tls) = parts.context.options.tls.clone() {
             alarms::certificates::spawn(&parts.context, parts.alarms.clone(), tls);
         }
-        let node = Self(Arc::new(parts), submitter);
-        node.enable(NodeFeatures { audit, verify: options.verify, read_leases: options.read_leases });
-        if let Some(entry) = options.ignore_witness_floor {
-            node.0.context.configure_raft(move |raft| raft.ignore_witness_floor(entry));
-        }
-        if options.local_reads {
-            node.enable_local_reads();
-        }
-        node
+        Self(Arc::new(parts), submitter)
     }
 
     /// A handle whose admin commands carry `principal` and are authorized as that caller's.
@@ -269,14 +242,18 @@ impl Node {
         self.0.context.tasks.supervisor()
     }
 
+    pub(crate) fn audit_log(&self) -> Option<&AuditLog> {
+        self.0.context.audit.as_ref()
+    }
+
     /// The scheme of the members' peer URLs.
     pub(crate) fn peer_scheme(&self) -> &'static str {
-        self.0.peer_scheme
+        self.0.context.options.peer_scheme()
     }
 
     /// Whether keys are served only while authentication is enabled.
     pub(crate) fn requires_auth(&self) -> bool {
-        self.0.auth.is_required()
+        self.0.context.options.requires_auth
     }
 
     /// Whether this node requires authentication, and that is disabled. It then serves no keys and no hashes of them.
@@ -302,7 +279,7 @@ impl Node {
             raft.stop().await;
         }
         context.tasks.wait().await;
-        if let Some(audit) = self.0.audit.get() {
+        if let Some(audit) = self.audit_log() {
             audit.close().await;
         }
     }

@@ -1,11 +1,9 @@
-//! Node settings that are not in [`NodeConfig`](super::NodeConfig), because a new field there would break the API.
+//! The settings of a node that have a default. [`NodeConfig`](super::NodeConfig) has those that every node needs.
 
 use tokio::runtime::Handle;
 
 use super::startup::search_state::SearchSettings;
-use super::{AccessPolicy, Node, SecuritySettings, VerifyConfig};
-use crate::audit::AuditLog;
-use crate::raft::RaftNode;
+use super::{AccessPolicy, SecuritySettings, VerifyConfig};
 use crate::tls::NodeTls;
 use crate::types::LogPosition;
 
@@ -49,38 +47,5 @@ impl NodeOptions {
             (true, false) => "unix",
             (true, true) => "unixs",
         }
-    }
-}
-
-/// The features that can also be enabled after a node is opened, through the older API in `compat`.
-#[derive(Default)]
-pub(crate) struct NodeFeatures {
-    pub(crate) audit: Option<AuditLog>,
-    pub(crate) verify: Option<VerifyConfig>,
-    pub(crate) read_leases: bool,
-}
-
-impl Node {
-    /// A feature that is enabled already keeps its settings.
-    pub(crate) fn enable(&self, NodeFeatures { audit, verify, read_leases }: NodeFeatures) {
-        if let Some(log) = audit {
-            let _ = self.0.audit.set(log);
-        }
-        if let Some(config) = verify {
-            let _ = self.0.verify_config.set(config);
-        }
-        if read_leases {
-            self.0.context.configure_raft(RaftNode::enable_read_leases);
-        }
-    }
-
-    /// Lets this node serve linearizable reads without a round trip while it follows a leader with read leases. Every
-    /// write then waits for this node.
-    pub fn enable_local_reads(&self) {
-        self.0.context.configure_raft(RaftNode::enable_local_reads);
-    }
-
-    pub(crate) fn audit_log(&self) -> Option<&AuditLog> {
-        self.0.audit.get()
     }
 }

@@ -24,7 +24,7 @@ use super::kv::leases::LeaseManager;
 use super::mirrors::{MirrorManager, SourceStatus};
 use super::peer_call::{MessageType, PeerRequest, Peers, Recipient};
 use super::{Node, ReadError};
-use crate::audit::{AuditFilter, AuditLog, AuditMatches, SearchPosition};
+use crate::audit::{AuditFilter, AuditMatches, SearchPosition};
 use crate::clock::{self, Instant};
 use crate::transport::Channel;
 use crate::types::{LeaseId, NodeId, Revision, WallTime};
@@ -123,7 +123,6 @@ pub(crate) struct PeerQueries {
     pub(super) leases: LeaseManager,
     pub(super) mirrors: Arc<MirrorManager>,
     pub(super) archiving: Archiving,
-    pub(super) audit: Option<AuditLog>,
     pub(super) events: Arc<EventLog>,
     pub(super) in_flight: QueryLimiter,
 }
@@ -178,7 +177,7 @@ impl PeerQueries {
                 Response::SpaceRefusal(is_active)
             }
             PeerQuery::AuditSearch { filter, from, limit } => {
-                let Some(log) = &self.audit else { return Some(Response::AuditSearch(None)) };
+                let Some(log) = &self.context.audit else { return Some(Response::AuditSearch(None)) };
                 let search = tokio::time::timeout_at(deadline, log.search(filter, from, limit));
                 let Ok(found) = search.await else { return Some(Response::AuditSearch(None)) };
                 Response::AuditSearch(found.inspect_err(|error| tracing::warn!(%error, "audit search failed")).ok())

@@ -23,7 +23,7 @@ impl Node {
     /// Returns once Raft's thread has run a task, so that a liveness check covers that thread too. Returns at once
     /// during the start, when opening the data may keep the thread busy.
     pub(crate) async fn ping_raft_thread(&self) {
-        if let (Some(runtime), Some(_)) = (&self.0.raft_runtime, self.0.context.started()) {
+        if let (Some(runtime), Some(_)) = (&self.0.context.options.raft_runtime, self.0.context.started()) {
             run_on(runtime, async {}).await;
         }
     }

@@ -5,18 +5,14 @@
 //! `disk_low` is raised early enough to act on it. `disk_nearly_full` replaces it when little space is left, or less
 //! than the node's reserve.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
-
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::registry::Unit;
 
 use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
 use crate::node::datadir::free_space::fullest_disk;
+use crate::node::scrape::on_scrape;
 use crate::raft::{DiskGauge, DiskUsage, Integrity, scarce_inodes};
+use crate::telemetry::Metrics;
 use crate::types::AlarmName;
 
 /// An alarm that is active while less than `percent` of the disk is free.
@@ -61,8 +57,16 @@ impl Disk {
         Self { data_dir: data_dir.to_owned(), level: None }
     }
 
-    pub(super) fn metrics(&self) -> impl Collector + use<> {
-        DiskCollector(self.data_dir.clone())
+    /// Measures the disk space at each scrape.
+    pub(super) fn register_metrics(&self, metrics: &Metrics) {
+        let data_dir = self.data_dir.clone();
+        on_scrape(metrics, move |scrape| {
+            let Some(DiskSpace { free, size }) = fullest_disk(&data_dir) else { return Ok(()) };
+            let help = "Disk space available to this process on the file system of the data directory";
+            scrape.gauge("disk_free_bytes", help, Some(free as f64))?;
+            let help = "Used plus available disk space on the file system of the data directory";
+            scrape.gauge("disk_size_bytes", help, Some(size as f64))
+        });
     }
 
     pub(super) fn causes(&mut self, gauge: &DiskGauge, integrity: &Integrity) -> Causes {
@@ -132,24 +136,6 @@ fn no_catch_up_space() -> Cause {
         detail,
         action: "remove the old data of a repair ('diverged', 'damaged-*'), give the node disk space for six times the \
                  data, or delete keys",
-    }
-}
-
-/// Measures the disk space at each scrape.
-#[derive(Debug)]
-struct DiskCollector(PathBuf);
-
-impl Collector for DiskCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(DiskSpace { free, size }) = fullest_disk(&self.0) else { return Ok(()) };
-        for (name, help, bytes) in [
-            ("disk_free", "Disk space available to this process on the file system of the data directory", free),
-            ("disk_size", "Used plus available disk space on the file system of the data directory", size),
-        ] {
-            let gauge = ConstGauge::new(bytes as f64);
-            gauge.encode(encoder.encode_descriptor(name, help, Some(&Unit::Bytes), gauge.metric_type())?)?;
-        }
-        Ok(())
     }
 }
 

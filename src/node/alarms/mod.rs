@@ -20,15 +20,11 @@ mod stall;
 mod witness;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::gauge::ConstGauge;
 use serde::{Deserialize, Serialize};
 
 use self::cause::{Cause, Causes};
@@ -36,7 +32,6 @@ use self::disk::Disk;
 use self::panics::PanicAlarms;
 use self::quorum::QuorumAlarms;
 use self::witness::WitnessAlarms;
-use super::auth::AuthState;
 use super::cluster::probes::Prober;
 use super::cluster::security::is_local;
 use super::context::Context;
@@ -47,6 +42,7 @@ use crate::audit::AuditLog;
 use crate::clock;
 use crate::host::files;
 use crate::host::tasks::Task;
+use crate::node::scrape::on_scrape;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::types::{AlarmName, WallTime};
@@ -139,8 +135,6 @@ pub(super) struct AlarmChecks {
     pub(super) context: Arc<Context>,
     pub(super) raft: RaftNode,
     pub(super) prober: Arc<Prober>,
-    pub(super) auth: Arc<AuthState>,
-    pub(super) audit: Option<AuditLog>,
     pub(super) mirrors: Arc<MirrorManager>,
     pub(super) quotas: Arc<QuotaManager>,
 }
@@ -159,12 +153,18 @@ impl AlarmChecks {
     pub(super) fn spawn(self, board: Board, data_dir: &Path, metrics: &Metrics) {
         let quorum = QuorumAlarms::default();
         let disk = Disk::new(data_dir);
-        metrics.register(|registry| {
-            registry.register_collector(Box::new(AlarmCollector(board.clone())));
-            registry.register_collector(Box::new(quorum.metrics()));
-            registry.register_collector(Box::new(disk.metrics()));
+        let active = board.clone();
+        on_scrape(metrics, move |scrape| {
+            let sample = |alarm: Alarm| ([("name", alarm.name), ("subject", alarm.subject)], 1.0);
+            scrape.gauges(
+                "alarm",
+                "Active alarms of this node; GET /v1/alarms shows what to do",
+                active.all().into_iter().map(sample),
+            )
         });
-        let witness = metrics.register(WitnessAlarms::register);
+        quorum.register_metrics(metrics);
+        disk.register_metrics(metrics);
+        let witness = WitnessAlarms::register(metrics);
         let context = self.context.clone();
         let inputs = (context.clone(), self.raft.clone(), board.clone(), data_dir.to_owned());
         context.tasks.spawn_until_stopped(Task::restarting("restart alarms", inputs, |(context, raft, board, dir)| {
@@ -192,8 +192,8 @@ impl AlarmChecks {
             found.extend(open_files_low());
             found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));
             found.extend(clocks::causes(&self.raft));
-            found.extend(open_access(&self.context, &self.auth));
-            found.extend(self.audit.as_ref().and_then(audit_failing));
+            found.extend(open_access(&self.context));
+            found.extend(self.context.audit.as_ref().and_then(audit_failing));
             board.update(AlarmSource::Node, found);
             tokio::time::sleep(INTERVAL).await;
         }
@@ -201,8 +201,8 @@ impl AlarmChecks {
 }
 
 /// The alarm for disabled authentication, on a node that requires it or that other machines can reach.
-fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
-    let (detail, action) = if auth.is_required() {
+fn open_access(context: &Context) -> Option<(String, Cause)> {
+    let (detail, action) = if context.options.requires_auth {
         (
             "authentication is disabled, so this node serves no keys (--require-auth)",
             "on a new cluster, run 'quorate auth enable'; if the cluster has lost its data, restore it instead; see \
@@ -222,7 +222,7 @@ fn open_access(context: &Context, auth: &AuthState) -> Option<(String, Cause)> {
     };
     let cause = || Cause { name: AlarmName::OpenAccess, since: None, detail: detail.into(), action };
     let url = context.member.client_url.as_str();
-    let matters = auth.is_required() || auth.is_exposed() || !(url.is_empty() || is_local(url));
+    let matters = context.options.requires_auth || context.options.is_exposed || !(url.is_empty() || is_local(url));
     // A node that waits for its first snapshot does not know yet whether authentication is enabled.
     let loaded = context.started().filter(|raft| !raft.integrity().is_unloaded());
     let is_disabled =
@@ -253,22 +253,6 @@ fn open_files_low() -> Option<(String, Cause)> {
         action: files::RAISE_LIMIT,
     };
     (files::client_connection_capacity() == 0).then(|| ("process".into(), cause()))
-}
-
-/// Reports the active alarms at each scrape.
-#[derive(Debug)]
-struct AlarmCollector(Board);
-
-impl Collector for AlarmCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let help = "Active alarms of this node; GET /v1/alarms shows what to do";
-        let mut family = encoder.encode_descriptor("alarm", help, None, ConstGauge::new(0.0_f64).metric_type())?;
-        for alarm in self.0.all() {
-            let labels = [("name", alarm.name.as_str()), ("subject", alarm.subject.as_str())];
-            ConstGauge::new(1.0_f64).encode(family.encode_family(&labels)?)?;
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

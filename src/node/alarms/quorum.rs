@@ -5,20 +5,18 @@
 //! alarm.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{self, Prober};
 use crate::node::context::Context;
+use crate::node::scrape::on_scrape;
 use crate::raft::{LostEntries, RaftNode, Roster, WitnessReport};
+use crate::telemetry::Metrics;
 use crate::types::{AlarmName, NodeId, WallTime};
 
 /// How long a member may be unreachable without an alarm. A reboot usually takes less.
@@ -111,8 +109,24 @@ struct QuorumMetrics {
 }
 
 impl QuorumAlarms {
-    pub(super) fn metrics(&self) -> impl Collector + use<> {
-        QuorumCollector(Arc::clone(&self.metrics))
+    /// Exports the result of the last check, and no sample before the first.
+    pub(super) fn register_metrics(&self, metrics: &Metrics) {
+        let last = Arc::clone(&self.metrics);
+        on_scrape(metrics, move |scrape| {
+            let last = last.lock();
+            let sample =
+                |label: &'static str| move |(name, is): (&String, &bool)| ([(label, name.clone())], i64::from(*is));
+            let help = "Whether this node can reach a quorum of voters";
+            scrape.gauge("raft_has_quorum", help, last.as_ref().map(|last| i64::from(last.has_quorum)))?;
+            let help = "Whether a member has responded to this node recently";
+            scrape.gauges(
+                "member_reachable",
+                help,
+                last.iter().flat_map(|last| &last.members).map(sample("member")),
+            )?;
+            let help = "Whether the voters that this node reaches outside a zone are a quorum";
+            scrape.gauges("zone_may_fail", help, last.iter().flat_map(|last| &last.zones).map(sample("zone")))
+        });
     }
 
     pub(super) fn causes(&mut self, context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
@@ -222,34 +236,6 @@ fn lost_entries_cause(one: &LostEntries) -> Cause {
         ),
         action: "check its disk; stop the node, empty its data directory and start it again, so that it rejoins as a \
          new member: it may also have lost votes",
-    }
-}
-
-/// Reports the result of the last check at each scrape, and nothing before the first check.
-#[derive(Debug)]
-struct QuorumCollector(Arc<Mutex<Option<QuorumMetrics>>>);
-
-impl Collector for QuorumCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let metrics = self.0.lock();
-        let gauge = |is: bool| ConstGauge::new(i64::from(is));
-        let of_type = gauge(false).metric_type();
-        let help = "Whether this node can reach a quorum of voters";
-        let quorum = encoder.encode_descriptor("raft_has_quorum", help, None, of_type)?;
-        if let Some(metrics) = &*metrics {
-            gauge(metrics.has_quorum).encode(quorum)?;
-        }
-        let help = "Whether a member has responded to this node recently";
-        let mut family = encoder.encode_descriptor("member_reachable", help, None, of_type)?;
-        for (member, reachable) in metrics.iter().flat_map(|metrics| &metrics.members) {
-            gauge(*reachable).encode(family.encode_family(&[("member", member.as_str())])?)?;
-        }
-        let help = "Whether the voters that this node reaches outside a zone are a quorum";
-        let mut family = encoder.encode_descriptor("zone_may_fail", help, None, of_type)?;
-        for (zone, may_fail) in metrics.iter().flat_map(|metrics| &metrics.zones) {
-            gauge(*may_fail).encode(family.encode_family(&[("zone", zone.as_str())])?)?;
-        }
-        Ok(())
     }
 }
 

@@ -5,15 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
-use prometheus_client::registry::Registry;
+use prometheus_client::metrics::gauge::Gauge;
 
 use super::cause::{Cause, Causes};
 use crate::clock::{self, Instant};
+use crate::node::scrape::on_scrape;
 use crate::raft::{RaftNode, WitnessReport};
+use crate::telemetry::Metrics;
 use crate::types::{AlarmName, NodeId};
 
 /// How long the store may fail without an alarm.
@@ -24,20 +22,8 @@ pub(super) struct WitnessAlarms {
     failing_since: Option<Instant>,
     configured: Gauge,
     reachable: Gauge,
-    engaged: EngagedGauge,
-}
-
-/// Whether the witness is engaged. The sample is omitted while that is unknown.
-#[derive(Debug, Clone, Default)]
-struct EngagedGauge(Arc<Mutex<Option<bool>>>);
-
-impl Collector for EngagedGauge {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let help = "Whether the witness is engaged, so that writes may be in one site only";
-        let metric = encoder.encode_descriptor("witness_engaged", help, None, MetricType::Gauge)?;
-        let Some(is_engaged) = *self.0.lock() else { return Ok(()) };
-        ConstGauge::new(i64::from(is_engaged)).encode(metric)
-    }
+    /// `None` while that is unknown.
+    engaged: Arc<Mutex<Option<bool>>>,
 }
 
 /// `None` if the other site may have engaged the witness without this node's knowledge.
@@ -47,18 +33,26 @@ fn is_engaged(report: &WitnessReport, has_leader: bool) -> Option<bool> {
 }
 
 impl WitnessAlarms {
-    pub(super) fn register(registry: &mut Registry) -> Self {
+    pub(super) fn register(metrics: &Metrics) -> Self {
         let this = Self::default();
-        registry.register("witness_configured", "Whether the cluster has a witness", this.configured.clone());
-        registry.register("witness_reachable", "Whether this node can use the witness's store", this.reachable.clone());
-        registry.register_collector(Box::new(this.engaged.clone()));
+        metrics.register(|registry| {
+            registry.register("witness_configured", "Whether the cluster has a witness", this.configured.clone());
+            registry.register(
+                "witness_reachable",
+                "Whether this node can use the witness's store",
+                this.reachable.clone(),
+            );
+        });
+        let engaged = Arc::clone(&this.engaged);
+        let help = "Whether the witness is engaged, so that writes may be in one site only";
+        on_scrape(metrics, move |scrape| scrape.gauge("witness_engaged", help, engaged.lock().map(i64::from)));
         this
     }
 
     pub(super) fn causes(&mut self, raft: &RaftNode, has_leader: bool) -> Causes {
         let report = raft.witness_report().map(|(_, report)| report);
         self.configured.set(report.is_some().into());
-        *self.engaged.0.lock() = report.as_ref().map_or(Some(false), |report| is_engaged(report, has_leader));
+        *self.engaged.lock() = report.as_ref().map_or(Some(false), |report| is_engaged(report, has_leader));
         let report = report.unwrap_or_default();
         self.reachable.set(report.is_reachable().into());
         self.failing_since = report.error.as_ref().map(|_| self.failing_since.unwrap_or_else(clock::now));

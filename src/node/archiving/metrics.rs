@@ -3,13 +3,9 @@
 //! An unknown value is omitted, never reported as zero.
 
 use std::fmt;
-use std::sync::Arc;
 
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeLabelSet, EncodeMetric};
-use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
@@ -17,16 +13,8 @@ use super::Archiving;
 use super::target::BackupTarget;
 use crate::backup::archiver::{ArchiverStatus, EXPOSURE_BUCKETS, UploadStats};
 use crate::clock;
+use crate::node::scrape::Scrape;
 use crate::types::{LogIndex, WallTime};
-
-/// Collects the backup metrics at each scrape.
-pub(super) struct ArchiveCollector(pub(super) Archiving);
-
-impl fmt::Debug for ArchiveCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ArchiveCollector")
-    }
-}
 
 /// The metric label of a backup target.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -111,57 +99,27 @@ const COUNTERS: &[Counter] = &[
     ("backup_sent_plain_bytes", "Uncompressed size of the objects that this node uploaded", |sent| sent.plain_bytes),
 ];
 
-impl Collector for ArchiveCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let list = self.0.list();
-        let targets: Vec<_> = list.iter().map(|target| (target, target.status())).collect();
-        for (name, help, value) in GAUGES {
-            let mut family = encoder.encode_descriptor(name, help, None, ConstGauge::new(0.0_f64).metric_type())?;
-            for (target, status) in &targets {
-                if let Some(value) = value(&self.0, target, status) {
-                    let labels = [("target", target.settings.name.as_str())];
-                    ConstGauge::new(value).encode(family.encode_family(&labels)?)?;
-                }
-            }
-        }
-        for (name, help, value) in COUNTERS {
-            let mut family = encoder.encode_descriptor(name, help, None, ConstCounter::new(0_u64).metric_type())?;
-            for (target, status) in &targets {
-                let kinds = [("log", status.sent_log), ("merged", status.sent_merged), ("full", status.sent_full)];
-                for (kind, sent) in kinds {
-                    let labels = [("target", target.settings.name.as_str()), ("kind", kind)];
-                    ConstCounter::new(value(&sent)).encode(family.encode_family(&labels)?)?;
-                }
-            }
-        }
-        self.encode_times(&mut encoder, &targets)
+pub(super) fn write(scrape: &mut Scrape<'_>, archiving: &Archiving) -> fmt::Result {
+    let list = archiving.list();
+    let targets: Vec<_> = list.iter().map(|target| (target.settings.name.as_str(), target, target.status())).collect();
+    for (metric, help, value) in GAUGES {
+        let samples = targets
+            .iter()
+            .filter_map(|(name, target, status)| Some(([("target", *name)], value(archiving, target, status)?)));
+        scrape.gauges(metric, help, samples)?;
     }
-}
-
-impl ArchiveCollector {
-    fn encode_times(
-        &self,
-        encoder: &mut DescriptorEncoder<'_>,
-        targets: &[(&Arc<BackupTarget>, ArchiverStatus)],
-    ) -> Result<(), fmt::Error> {
-        let help = "When this node last archived log entries or a full snapshot";
-        let of_type = ConstGauge::new(0.0_f64).metric_type();
-        let mut family = encoder.encode_descriptor("backup_last_success_timestamp_seconds", help, None, of_type)?;
-        for (target, status) in targets {
-            for (kind, sent) in [("log", status.sent_log), ("full", status.sent_full)] {
-                if let Some(at) = sent.last_at {
-                    let labels = [("target", target.settings.name.as_str()), ("kind", kind)];
-                    ConstGauge::new(at.get() as f64 / 1e3).encode(family.encode_family(&labels)?)?;
-                }
-            }
-        }
-        let help = "Failed archiving attempts of this node";
-        let of_type = ConstCounter::new(0_u64).metric_type();
-        let mut family = encoder.encode_descriptor("backup_errors", help, None, of_type)?;
-        for (target, status) in targets {
-            let labels = [("target", target.settings.name.as_str())];
-            ConstCounter::new(status.errors).encode(family.encode_family(&labels)?)?;
-        }
-        Ok(())
+    let mut uploads = Vec::new();
+    for (name, _, status) in &targets {
+        let kinds = [("log", status.sent_log), ("merged", status.sent_merged), ("full", status.sent_full)];
+        uploads.extend(kinds.map(|(kind, sent)| ([("target", *name), ("kind", kind)], sent)));
     }
+    for (metric, help, value) in COUNTERS {
+        scrape.counters(metric, help, uploads.iter().map(|(labels, sent)| (*labels, value(sent))))?;
+    }
+    let help = "When this node last archived log entries or a full snapshot";
+    let successes = uploads.iter().filter(|([_, (_, kind)], _)| *kind != "merged");
+    let times = successes.filter_map(|(labels, sent)| Some((*labels, sent.last_at?.get() as f64 / 1e3)));
+    scrape.gauges("backup_last_success_timestamp_seconds", help, times)?;
+    let errors = targets.iter().map(|(name, _, status)| ([("target", *name)], status.errors));
+    scrape.counters("backup_errors", "Failed archiving attempts of this node", errors)
 }

@@ -49,7 +49,7 @@ pub use self::drills::DrillSettings;
 pub(crate) use self::locations::{ArchiveLocation, ConfiguredArchives};
 pub use self::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, VerificationStatus};
 use self::messages::{PeerStatus, PeerTargetStatus, Request, Response};
-use self::metrics::{ArchiveCollector, Exposure};
+use self::metrics::Exposure;
 pub use self::offsite::OffsiteRule;
 use self::selection::{Candidate, LogNeed};
 pub(super) use self::source::DataProfile;
@@ -57,15 +57,16 @@ use self::source::RaftSource;
 use self::target::BackupTarget;
 pub(crate) use self::window_requests::{ArchivePoint, ArchiveWindows};
 use super::alarms::{Alarm, AlarmSource, Board};
+use super::context::Context;
 use super::peer_call::{PeerRequest, Peers, Route};
 use super::request::WriteError;
 use super::verify::Verifier;
-use crate::audit::AuditLog;
 use crate::backup::settings::TargetSettings;
 use crate::backup::target::StoreProvider;
 use crate::clock::{self, Instant};
-use crate::host::tasks::{Task, Tasks};
+use crate::host::tasks::Task;
 use crate::latest_value;
+use crate::node::scrape::on_scrape;
 use crate::raft::Leader;
 use crate::state::Targets;
 use crate::telemetry::Metrics;
@@ -263,27 +264,23 @@ impl Archiving {
             // If a target archives the log, the whole log is kept until the archived position is known.
             archiving.0.peers.raft.retain_log_after(None);
         }
-        let collector = ArchiveCollector(archiving.clone());
-        metrics.register(|registry| registry.register_collector(Box::new(collector)));
+        let exported = archiving.clone();
+        on_scrape(metrics, move |scrape| self::metrics::write(scrape, &exported));
         archiving
     }
 
     /// Starts the archivers and the status exchange, which run until the node stops. The audit log, if any, is archived
     /// too. `scratch` is a directory that the archivers may create and remove.
-    pub(super) fn spawn(
-        &self,
-        (name, audit): (&str, Option<AuditLog>),
-        scratch: &Path,
-        verifier: Arc<Verifier>,
-        tasks: &Tasks,
-        buffer_bytes: Option<usize>,
-    ) {
+    pub(super) fn spawn(&self, context: &Context, name: &str, scratch: &Path, verifier: Arc<Verifier>) {
+        let tasks = &context.tasks;
         tasks.spawn_until_stopped(Task::restarting("backup status", self.clone(), status_exchange::run));
         let cluster = self.0.peers.cluster;
         let stores = self.0.stores.clone();
         let name = name.to_owned();
         let scratch = scratch.to_owned();
         let directories = self.0.directories.clone();
+        let audit = context.audit.clone();
+        let buffer_bytes = context.options.backup_buffer_bytes;
         let context = ArchiverContext { cluster, name, scratch, stores, directories, audit, buffer_bytes };
         let source = RaftSource::new(self.0.peers.raft.clone(), verifier, self.0.data);
         let targets = self.0.targets.subscribe();

@@ -19,23 +19,11 @@ pub(super) struct AuthState {
     prober: Arc<Prober>,
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
     confirmed: latest_value::Sender<bool>,
-    /// Whether clients are served on another address than loopback.
-    is_exposed: bool,
-    /// Whether keys are served only while authentication is enabled.
-    is_required: bool,
 }
 
 impl AuthState {
-    pub(super) fn new(context: Arc<Context>, prober: Arc<Prober>, is_exposed: bool, is_required: bool) -> Self {
-        Self { context, prober, confirmed: latest_value::Sender::new(false), is_exposed, is_required }
-    }
-
-    pub(super) fn is_exposed(&self) -> bool {
-        self.is_exposed
-    }
-
-    pub(super) fn is_required(&self) -> bool {
-        self.is_required
+    pub(super) fn new(context: Arc<Context>, prober: Arc<Prober>) -> Self {
+        Self { context, prober, confirmed: latest_value::Sender::new(false) }
     }
 
     /// See [`Node::members_that_would_lock_out`](super::Node::members_that_would_lock_out).

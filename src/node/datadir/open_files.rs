@@ -41,12 +41,7 @@ pub struct OpenFiles {
 }
 
 impl OpenFiles {
-    /// Reserves what a starting node needs. The argument has no effect, and remains for released callers.
-    #[must_use]
-    pub fn new(_log_file_bytes: u64) -> Self {
-        Self::at_startup()
-    }
-
+    /// Reserves what a starting node needs.
     pub(crate) fn at_startup() -> Self {
         let mut files = Self { reserved: ReservedFiles::default() };
         files.reserve(0, PEERS_MIN);

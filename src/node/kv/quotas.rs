@@ -5,16 +5,11 @@
 //! takes effect only if the existing data fits. `state` enforces it.
 
 use std::collections::BTreeMap;
-use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::gauge::ConstGauge;
-use prometheus_client::registry::Unit;
 use tokio::sync::Mutex;
 
 use super::read::{barrier_error, read};
@@ -26,9 +21,11 @@ use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::context::Context;
 use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
+use crate::node::scrape::on_scrape;
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
 use crate::state::{Level, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
+use crate::telemetry::Metrics;
 use crate::types::{AlarmName, KeyRange, Revision};
 
 /// The timeout for committing the counted size.
@@ -81,6 +78,19 @@ impl QuotaManager {
     /// The quotas in the state that this node has applied.
     pub(in crate::node) fn local(&self) -> Quotas {
         self.context.started().map(|raft| raft.reader().applied().quotas.clone()).unwrap_or_default()
+    }
+
+    /// Exports the limit and usage of each quota.
+    pub(in crate::node) fn register_metrics(self: &Arc<Self>, metrics: &Metrics) {
+        let weak = Arc::downgrade(self);
+        on_scrape(metrics, move |scrape| {
+            let Some(quotas) = weak.upgrade().map(|manager| manager.local()) else { return Ok(()) };
+            let sample = |quota: &Quota, bytes: u64| ([("prefix", label(&quota.prefix))], bytes as f64);
+            let limits = quotas.iter().map(|quota| sample(&quota, quota.limit_bytes));
+            scrape.gauges("quota_limit_bytes", "Limit of a quota", limits)?;
+            let used = quotas.iter().filter_map(|quota| Some(sample(&quota, quota.used_bytes?)));
+            scrape.gauges("quota_used_bytes", "Size of the keys and values that count against a quota", used)
+        });
     }
 
     /// The quotas that are nearly full.
@@ -311,45 +321,6 @@ fn shown(bytes: u64) -> String {
 /// The name of a quota in metrics and alarms.
 pub(in crate::node) fn label(prefix: &[u8]) -> String {
     if prefix.is_empty() { "(all)".to_owned() } else { prefix.escape_ascii().to_string() }
-}
-
-/// Exports the limit and usage of each quota.
-pub(in crate::node) struct QuotaCollector(Weak<QuotaManager>);
-
-/// Extracts the value of one metric from a quota.
-type MetricValue = fn(&Quota) -> Option<u64>;
-
-impl QuotaCollector {
-    pub(in crate::node) fn new(manager: &Arc<QuotaManager>) -> Self {
-        Self(Arc::downgrade(manager))
-    }
-}
-
-impl fmt::Debug for QuotaCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("QuotaCollector").finish_non_exhaustive()
-    }
-}
-
-impl Collector for QuotaCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(manager) = self.0.upgrade() else { return Ok(()) };
-        let quotas = manager.local();
-        let metrics: [(_, _, MetricValue); 2] = [
-            ("quota_limit", "Limit of a quota", |quota| Some(quota.limit_bytes)),
-            ("quota_used", "Size of the keys and values that count against a quota", |quota| quota.used_bytes),
-        ];
-        for (name, help, value_of) in metrics {
-            let kind = ConstGauge::new(0.0_f64).metric_type();
-            let mut family = encoder.encode_descriptor(name, help, Some(&Unit::Bytes), kind)?;
-            for quota in quotas.iter() {
-                let Some(bytes) = value_of(&quota) else { continue };
-                let labels = [("prefix", label(&quota.prefix))];
-                ConstGauge::new(bytes as f64).encode(family.encode_family(&labels)?)?;
-            }
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use crate::node::DirectoryError;
 use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
 use crate::node::archiving::{Archiving, ConfiguredArchives, DataProfile, Directories};
+use crate::node::changes::CACHE_BYTES_DEFAULT;
 use crate::node::changes::Changes;
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
@@ -25,11 +26,9 @@ use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::cleanup;
 use crate::node::datadir::directory::Identity;
 use crate::node::events::observer;
-use crate::node::kv::key_count::KeyCountCollector;
+use crate::node::kv::key_count;
 use crate::node::kv::leases::LeaseManager;
-use crate::node::kv::quotas::QuotaCollector;
 use crate::node::membership::Membership;
-use crate::node::mirrors::MirrorCollector;
 use crate::node::options::NodeOptions;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
@@ -84,7 +83,7 @@ impl Node {
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
         let context = &self.0.context;
-        let startup = Startup { context, config, raft_runtime: self.0.raft_runtime.as_ref() };
+        let startup = Startup { context, config, raft_runtime: context.options.raft_runtime.as_ref() };
         cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
         let peers = &context.search.settings.peers;
         let neighbours = Neighbours {
@@ -145,7 +144,7 @@ impl Node {
     fn open_verifier(&self, config: &NodeConfig, raft: &RaftNode, metrics: &Metrics) {
         let parts = &*self.0;
         let peers = parts.context.peers(raft);
-        let settings = parts.verify_config.get().copied().unwrap_or_default();
+        let settings = parts.context.options.verify.unwrap_or_default();
         let name = &config.member.name;
         let bandwidth = config.raft.catchup_bytes_per_second;
         let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, peers, metrics);
@@ -160,9 +159,8 @@ impl Node {
         let cluster = peers.cluster;
         let transport = &parts.context.transport;
         let transfers = self.new_transfers(raft);
-        let membership = parts
-            .membership
-            .get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context, parts.peer_scheme));
+        let membership =
+            parts.membership.get_or_init(|| Membership::new(peers.clone(), transfers.clone(), &parts.context));
         let archiving = parts.archiving.get_or_init(|| {
             ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();
@@ -179,7 +177,6 @@ impl Node {
             leases: leases.clone(),
             mirrors: parts.mirrors.clone(),
             archiving: archiving.clone(),
-            audit: parts.audit.get().cloned(),
             events: parts.events.log.clone(),
             in_flight: QueryLimiter::default(),
         });
@@ -232,7 +229,9 @@ impl Node {
         parts.auth.spawn_refresh(raft);
         parts.quotas.spawn_counting(submitter.clone(), raft);
         running.leases.spawn_expiry(tasks, submitter.clone());
-        parts.changes.get_or_init(|| Changes::start(tasks, raft, parts.watch_cache_bytes));
+        parts.changes.get_or_init(|| {
+            Changes::start(tasks, raft, context.options.watch_cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT))
+        });
         let verifier = parts.verifier.get().expect("the verifier is opened first");
         verifier.spawn(tasks, parts.alarms.clone(), self.new_transfers(raft));
         let monitor = Monitor {
@@ -251,32 +250,21 @@ impl Node {
             data_dir: data_dir.clone(),
         };
         Sampler::new(sampled).spawn(metrics);
-        let audit = parts.audit.get().cloned();
         let checks = AlarmChecks {
             context: context.clone(),
             raft: raft.clone(),
             prober: parts.prober.clone(),
-            auth: parts.auth.clone(),
-            audit: audit.clone(),
             mirrors: parts.mirrors.clone(),
             quotas: parts.quotas.clone(),
         };
         checks.spawn(parts.alarms.clone(), data_dir, metrics);
-        metrics.register(|registry| {
-            registry.register_collector(Box::new(QuotaCollector::new(&parts.quotas)));
-            registry.register_collector(Box::new(MirrorCollector::new(&parts.mirrors)));
-            if parts.counts_keys {
-                registry.register_collector(Box::new(KeyCountCollector::start(tasks, raft.clone())));
-            }
-            running.leases.register_metrics(registry);
-        });
-        running.archiving.spawn(
-            (&identity.name, audit),
-            &VERIFY.at(data_dir),
-            verifier.clone(),
-            tasks,
-            parts.backup_buffer_bytes,
-        );
+        parts.quotas.register_metrics(metrics);
+        parts.mirrors.register_metrics(metrics);
+        if context.options.counts_keys {
+            key_count::register(tasks, raft.clone(), metrics);
+        }
+        metrics.register(|registry| running.leases.register_metrics(registry));
+        running.archiving.spawn(context, &identity.name, &VERIFY.at(data_dir), verifier.clone());
     }
 }
 

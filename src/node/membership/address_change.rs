@@ -52,7 +52,7 @@ impl Membership {
     /// Spawns the tasks that publish this node's addresses and zone, and find members that have moved. `others`
     /// holds the peer addresses in this node's configuration.
     pub(in crate::node) fn advertise(&self, context: &Context, here: AdvertisedLocation, others: Vec<String>) {
-        let follows_settings = context.follows_settings;
+        let follows_settings = context.options.follows_settings;
         let inputs = (self.clone(), context.local.clone(), here, others.clone());
         let publish = Task::restarting("own address", inputs, move |(membership, local, here, others)| async move {
             membership.publish_location(&local, here, &others, follows_settings).await;

@@ -206,7 +206,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context, peer_scheme: &'static str) -> Self {
+    pub(super) fn new(peers: Peers, transfers: Transfers, context: &Context) -> Self {
         let unreached = context.unreached.clone();
         let local = context.local.clone();
         Self {
@@ -217,7 +217,7 @@ impl Membership {
             cut_off: Arc::default(),
             unreached,
             local,
-            peer_scheme,
+            peer_scheme: context.options.peer_scheme(),
         }
     }
 
@@ -230,7 +230,7 @@ impl Membership {
         tasks.spawn(Task::restarting("membership", inputs, |(membership, policy, stopping)| {
             reconciler::reconcile(membership, policy, stopping)
         }));
-        let follows_settings = context.follows_settings;
+        let follows_settings = context.options.follows_settings;
         let inputs = (self.raft().clone(), local.clone(), stopping.clone());
         tasks.spawn(Task::restarting("own membership", inputs, move |(raft, local, stopping)| {
             own_entry::follow_own_entry(cluster, raft, local, follows_settings, stopping)

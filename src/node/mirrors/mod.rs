@@ -6,12 +6,9 @@ mod health;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::gauge::ConstGauge;
 
 pub(crate) use self::health::{StandbyWarning, SyncCheck};
 use super::context::Context;
@@ -19,8 +16,11 @@ use super::request::WriteError;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::node::Node;
+use crate::node::scrape::Scrape;
+use crate::node::scrape::on_scrape;
 use crate::state::command::Operation;
 use crate::state::{Mirror, MirrorChange, MirrorRejection, Mirrors, Rejection};
+use crate::telemetry::Metrics;
 use crate::types::{Revision, WallTime};
 
 /// The status of a sync's source, as known to the leader that runs the sync.
@@ -57,33 +57,22 @@ impl SourceStatus {
     }
 }
 
-/// Collects the metrics of all syncs at each scrape.
-pub(super) struct MirrorCollector(Weak<MirrorManager>);
-
-impl MirrorCollector {
-    pub(super) fn new(manager: &Arc<MirrorManager>) -> Self {
-        Self(Arc::downgrade(manager))
+impl MirrorManager {
+    pub(super) fn register_metrics(self: &Arc<Self>, metrics: &Metrics) {
+        let weak = Arc::downgrade(self);
+        on_scrape(metrics, move |scrape| weak.upgrade().map_or(Ok(()), |manager| manager.write_metrics(scrape)));
     }
-}
 
-impl fmt::Debug for MirrorCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MirrorCollector").finish_non_exhaustive()
-    }
-}
-
-impl Collector for MirrorCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let Some(manager) = self.0.upgrade() else { return Ok(()) };
-        let mirrors = manager.mirrors();
-        let synced = |name: &str| mirrors.get(name).map(|mirror| manager.synced_revision(name, mirror).get() as f64);
-        let status = |name: &str| manager.source_status(name).filter(|status| status.at.is_some());
+    fn write_metrics(&self, scrape: &mut Scrape<'_>) -> fmt::Result {
+        let mirrors = self.mirrors();
+        let synced = |name: &str| mirrors.get(name).map(|mirror| self.synced_revision(name, mirror).get() as f64);
+        let status = |name: &str| self.source_status(name).filter(|status| status.at.is_some());
         let lagging = |name: &str| {
             let is_feed = mirrors.get(name)?.is_feed();
             status(name).filter(|status| status.knows_lag(is_feed))
         };
         let bytes =
-            |name: &str| Some(lagging(name)?.bytes_behind(manager.synced_revision(name, mirrors.get(name)?)) as f64);
+            |name: &str| Some(lagging(name)?.bytes_behind(self.synced_revision(name, mirrors.get(name)?)) as f64);
         let behind = |name: &str| Some(lagging(name)?.behind_since.map_or(0.0, |since| since.elapsed().as_secs_f64()));
         type Gauge<'a> = &'a dyn Fn(&str) -> Option<f64>;
         let gauges: [(_, _, Gauge<'_>); 5] = [
@@ -104,10 +93,11 @@ impl Collector for MirrorCollector {
             ),
         ];
         for (metric, help, gauge) in gauges {
-            let mut family = encoder.encode_descriptor(metric, help, None, ConstGauge::new(0.0_f64).metric_type())?;
-            for (name, value) in mirrors.iter().filter_map(|(name, _)| Some((name, gauge(name)?))) {
-                ConstGauge::new(value).encode(family.encode_family(&[("sync", name)])?)?;
-            }
+            scrape.gauges(
+                metric,
+                help,
+                mirrors.iter().filter_map(|(name, _)| Some(([("sync", name)], gauge(name)?))),
+            )?;
         }
         Ok(())
     }

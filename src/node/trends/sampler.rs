@@ -9,7 +9,6 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use super::growth::Usage;
-use super::metrics::TrendCollector;
 use super::progress::{apply_progress, replication_progress};
 use super::requests::RequestClass;
 use super::series::{Sample, Traffic};
@@ -23,6 +22,7 @@ use crate::node::cluster::probes::Prober;
 use crate::node::context::Context;
 use crate::node::datadir::free_space::fullest_disk;
 use crate::node::kv::quotas;
+use crate::node::scrape::on_scrape;
 use crate::raft::{DiskUsage, RaftNode};
 use crate::state::Quota;
 use crate::telemetry::Metrics;
@@ -92,8 +92,11 @@ impl Sampler {
     /// Registers the metrics, and takes a sample in each step until the node stops.
     pub(in crate::node) fn spawn(self, metrics: &Metrics) {
         let context = self.parts.context.clone();
-        let collector = TrendCollector { trends: self.parts.trends.clone(), context: Arc::downgrade(&context) };
-        metrics.register(|registry| registry.register_collector(Box::new(collector)));
+        let trends = self.parts.trends.clone();
+        let weak = Arc::downgrade(&context);
+        on_scrape(metrics, move |scrape| {
+            weak.upgrade().map_or(Ok(()), |context| super::metrics::write(scrape, &trends, &context))
+        });
         let inputs = (Arc::new(tokio::sync::Mutex::new(self)), context.tasks.stopping().clone());
         // A sample is not cancelled: its blocking thread must release the state store before the node has stopped.
         context.tasks.spawn(Task::restarting("trends", inputs, |(sampler, stopping)| async move {

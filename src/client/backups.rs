@@ -17,7 +17,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct BackupChangeOptions {
     /// Only test the object store.
     pub dry_run: bool,
-    /// Make the change even if the object store is unusable, or a member does not respond.
+    /// Make the change even if the object store is unusable.
     pub force: bool,
 }
 
@@ -76,9 +76,8 @@ impl Client {
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
-    pub async fn remove_backup(&self, name: &str, force: bool) -> Result<Response<BackupChangeReply>, Error> {
-        let options = BackupChangeOptions { dry_run: false, force };
-        self.change_backups(Method::DELETE, name, options, None).await
+    pub async fn remove_backup(&self, name: &str) -> Result<Response<BackupChangeReply>, Error> {
+        self.change_backups(Method::DELETE, name, BackupChangeOptions::default(), None).await
     }
 
     async fn change_backups(

@@ -19,7 +19,7 @@ use crate::clock::{self, Instant};
 use crate::net::http_resolver;
 use crate::tls;
 use crate::types::Revision;
-use crate::wire::{Code, OutcomeKind, Problem, ProblemBody, Reason};
+use crate::wire::{Code, OutcomeKind, Problem, Reason};
 
 /// The most attempts of one call.
 pub(super) const ATTEMPTS_MAX: u32 = 100;
@@ -110,8 +110,8 @@ enum AttemptError {
     CertificateRejected(&'static str),
     /// The request may have been sent, but no complete response arrived.
     Lost(String),
-    /// A problem document, its `Retry-After`, and its reason.
-    Problem(Box<Problem>, Option<Duration>, Option<Reason>),
+    /// A problem document, and its `Retry-After`.
+    Problem(Box<Problem>, Option<Duration>),
     /// A response that is not from a Quorate node, but for example from a proxy.
     Foreign(StatusCode, String),
 }
@@ -139,23 +139,19 @@ impl AttemptError {
         match self {
             Self::Unsent(_) | Self::CertificateRejected(_) => false,
             Self::Lost(_) => true,
-            Self::Problem(problem, ..) => problem.outcome == OutcomeKind::Unknown,
+            Self::Problem(problem, _) => problem.outcome == OutcomeKind::Unknown,
             Self::Foreign(status, _) => !status.is_client_error(),
         }
     }
 
     /// Whether the credentials were rejected, and nothing was changed.
     fn is_unauthenticated(&self) -> bool {
-        let Self::Problem(problem, ..) = self else { return false };
+        let Self::Problem(problem, _) = self else { return false };
         problem.code == Code::Unauthenticated && !matches!(problem.outcome, OutcomeKind::Unknown | OutcomeKind::Applied)
     }
 
-    fn reason(&self) -> Option<Reason> {
-        if let Self::Problem(_, _, reason) = self { *reason } else { None }
-    }
-
     fn problem(&self) -> Option<Box<Problem>> {
-        if let Self::Problem(problem, ..) = self { Some(problem.clone()) } else { None }
+        if let Self::Problem(problem, _) = self { Some(problem.clone()) } else { None }
     }
 }
 
@@ -165,24 +161,12 @@ fn is_final_outcome(problem: &Problem) -> bool {
     matches!(problem.code, Code::PreconditionFailed | Code::KeyNotFound)
 }
 
-/// The error of a call, with the reason of the rejection that ended it.
-struct CallError {
-    error: Error,
-    reason: Option<Reason>,
-}
-
-impl From<Error> for CallError {
-    fn from(error: Error) -> Self {
-        Self { error, reason: None }
-    }
-}
-
 impl fmt::Display for AttemptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unsent(why) | Self::Lost(why) => f.write_str(why),
             Self::CertificateRejected(why) => f.write_str(why),
-            Self::Problem(problem, ..) => f.write_str(&problem.detail),
+            Self::Problem(problem, _) => f.write_str(&problem.detail),
             Self::Foreign(status, excerpt) => {
                 write!(f, "{FOREIGN_RESPONSE}: status {}, '{excerpt}'", status.as_u16())
             }
@@ -292,17 +276,17 @@ impl Client {
             match self.retry_loop(&with_key, collect).await {
                 // Nothing was applied, or the error would be `OutcomeUnknown`. It is safe to retry without the
                 // idempotency key.
-                Err(CallError { error: Error::Refused(_), reason: Some(Reason::FormatLevelTooLow) }) => {
+                Err(Error::Refused(problem)) if problem.reason == Some(Reason::FormatLevelTooLow) => {
                     self.inner.retry_writes.store(false, Ordering::Relaxed);
                 }
-                Err(CallError { error: Error::Refused(_), reason: Some(Reason::StoredResponseTooLarge) }) => {}
-                done => return done.map_err(|failed| self.explain_empty_secret(call, failed.error)),
+                Err(Error::Refused(problem)) if problem.reason == Some(Reason::StoredResponseTooLarge) => {}
+                done => return done.map_err(|error| self.explain_empty_secret(call, error)),
             }
         }
-        self.retry_loop(call, collect).await.map_err(|failed| self.explain_empty_secret(call, failed.error))
+        self.retry_loop(call, collect).await.map_err(|error| self.explain_empty_secret(call, error))
     }
 
-    async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, CallError> {
+    async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
         let now = clock::now();
         let timeout = call.timeout.unwrap_or(self.inner.timeout);
         let mut deadline = now + timeout;
@@ -331,7 +315,7 @@ impl Client {
             // During the rotation of a CA, another node may accept the certificate.
             rejections = if matches!(failure, AttemptError::CertificateRejected(_)) { rejections + 1 } else { 0 };
             if rejections == endpoints.len() && unknown.is_none() {
-                return Err(unauthenticated(format!("{endpoint}: {failure}")).into());
+                return Err(unauthenticated(format!("{endpoint}: {failure}")));
             }
             // Don't renew credentials after an unknown outcome. Idempotency keys are per user, so a retry as another
             // user could apply the write twice.
@@ -343,22 +327,22 @@ impl Client {
                 continue;
             }
             if call.fails_on_conflict
-                && let AttemptError::Problem(problem, ..) = &failure
+                && let AttemptError::Problem(problem, _) = &failure
                 && problem.status == StatusCode::CONFLICT.as_u16()
             {
-                return Err(CallError { error: Error::Refused(problem.clone()), reason: failure.reason() });
+                return Err(Error::Refused(problem.clone()));
             }
             let pause = match retry_delay(call.effect, endpoint, &failure, attempts) {
                 Ok(pause) => pause,
                 Err(Error::Refused(problem)) if unknown.is_some() && !is_final_outcome(&problem) => {
                     // A lagging node may not support idempotency keys yet, while another node does.
-                    if failure.reason() != Some(Reason::FormatLevelTooLow) {
+                    if problem.reason != Some(Reason::FormatLevelTooLow) {
                         let (why, problem) = unknown.unwrap_or_default();
-                        return Err(Error::OutcomeUnknown { why, problem }.into());
+                        return Err(Error::OutcomeUnknown { why, problem });
                     }
                     Duration::ZERO
                 }
-                Err(error) => return Err(CallError { error, reason: failure.reason() }),
+                Err(error) => return Err(error),
             };
             if call.effect == Effect::Once && failure.is_outcome_unknown() {
                 unknown = Some((format!("{endpoint}: {failure}"), failure.problem()));
@@ -377,7 +361,7 @@ impl Client {
             if attempts >= self.inner.attempts_max || clock::now() + wait >= deadline {
                 // An earlier attempt may have applied the write, whatever error the last one got.
                 let unknown = unknown.map(|(why, problem)| Error::OutcomeUnknown { why, problem });
-                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, failure, attempts)).into());
+                return Err(unknown.unwrap_or_else(|| unavailable(endpoint, failure, attempts)));
             }
             if !wait.is_zero() {
                 tokio::time::sleep(wait).await;
@@ -467,7 +451,7 @@ impl Client {
             return Ok(RawResponse { absent: false, headers, body, stream: None });
         }
         match problem_of(status, &headers, &body) {
-            AttemptError::Problem(problem, ..) if call.may_be_absent && problem.code == Code::KeyNotFound => {
+            AttemptError::Problem(problem, _) if call.may_be_absent && problem.code == Code::KeyNotFound => {
                 Ok(RawResponse { absent: true, headers, body, stream: None })
             }
             failure => Err(failure),
@@ -495,21 +479,21 @@ fn retry_delay(effect: Effect, endpoint: &str, failure: &AttemptError, attempts:
     match (effect, failure) {
         (_, AttemptError::Unsent(_) | AttemptError::CertificateRejected(_))
         | (Effect::Read | Effect::Once, AttemptError::Lost(_)) => Ok(Duration::ZERO),
-        (Effect::Once, AttemptError::Problem(problem, pause, _)) if problem.outcome == OutcomeKind::Unknown => {
+        (Effect::Once, AttemptError::Problem(problem, pause)) if problem.outcome == OutcomeKind::Unknown => {
             Ok(pause.unwrap_or_default())
         }
         (Effect::Write, AttemptError::Lost(_)) => Err(unknown(None)),
-        (Effect::Write, AttemptError::Problem(problem, ..)) if problem.outcome == OutcomeKind::Unknown => {
+        (Effect::Write, AttemptError::Problem(problem, _)) if problem.outcome == OutcomeKind::Unknown => {
             Err(unknown(Some(problem.clone())))
         }
-        (_, AttemptError::Problem(problem, ..)) if problem.outcome == OutcomeKind::Applied => {
+        (_, AttemptError::Problem(problem, _)) if problem.outcome == OutcomeKind::Applied => {
             Err(Error::Incomplete(problem.clone()))
         }
-        (_, AttemptError::Problem(problem, pause, _)) if problem.retryable => Ok(pause.unwrap_or_default()),
-        (_, AttemptError::Problem(problem, ..)) if problem.code == Code::Internal => {
+        (_, AttemptError::Problem(problem, pause)) if problem.retryable => Ok(pause.unwrap_or_default()),
+        (_, AttemptError::Problem(problem, _)) if problem.code == Code::Internal => {
             Err(unavailable(endpoint, failure, attempts))
         }
-        (_, AttemptError::Problem(problem, ..)) => Err(Error::Refused(problem.clone())),
+        (_, AttemptError::Problem(problem, _)) => Err(Error::Refused(problem.clone())),
         (Effect::Read | Effect::Once, AttemptError::Foreign(status, _)) if status.is_server_error() => {
             Ok(Duration::ZERO)
         }
@@ -534,12 +518,13 @@ fn unauthenticated(detail: String) -> Error {
         outcome: OutcomeKind::NotApplied,
         request_id: String::new(),
         leader: None,
+        reason: None,
     }))
 }
 
 fn unavailable(endpoint: &str, failure: &AttemptError, attempts: u32) -> Error {
     let problem = match failure {
-        AttemptError::Problem(problem, ..) => Some(problem.clone()),
+        AttemptError::Problem(problem, _) => Some(problem.clone()),
         _ => None,
     };
     Error::Unavailable { attempts, last: format!("{endpoint}: {failure}"), problem }
@@ -563,10 +548,10 @@ async fn read_body(mut response: reqwest::Response) -> Result<Bytes, AttemptErro
 }
 
 fn problem_of(status: StatusCode, headers: &HeaderMap, body: &Bytes) -> AttemptError {
-    match serde_json::from_slice::<ProblemBody>(body) {
-        Ok(ProblemBody { problem, reason }) => {
+    match serde_json::from_slice::<Problem>(body) {
+        Ok(problem) => {
             let retry_after = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-            AttemptError::Problem(Box::new(problem), retry_after.map(Duration::from_secs), reason)
+            AttemptError::Problem(Box::new(problem), retry_after.map(Duration::from_secs))
         }
         Err(_) => {
             let text = String::from_utf8_lossy(body);

@@ -130,11 +130,6 @@ impl Node {
     pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
         SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
     }
-
-    /// As [`Self::snapshot`].
-    pub(crate) async fn streamed_snapshot(&self, deadline: Instant) -> Result<SnapshotFile, ReadError> {
-        SnapshotFile::take(self.0.context.raft().map_err(ReadError::NotReady)?, deadline).await
-    }
 }
 
 /// Leases and quotas.

@@ -2,7 +2,7 @@
 //!
 //! Reading the node's status never waits for the network.
 
-use std::io::{self, Read as _};
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -105,7 +105,7 @@ impl BackupService {
             }
         };
         let began = clock::now();
-        let snapshot = self.context.node.streamed_snapshot(built_by.unwrap_or(began + BUILD_TIMEOUT)).await?;
+        let snapshot = self.context.node.snapshot(built_by.unwrap_or(began + BUILD_TIMEOUT)).await?;
         // Authorize again: the snapshot may include writes made after the caller lost the permission.
         self.authorize_snapshot(&request.caller, request.deadline + (clock::now() - began)).await?;
         Ok(SnapshotExport { snapshot, permit, may_be_stale })

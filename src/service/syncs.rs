@@ -51,10 +51,8 @@ pub(crate) enum SyncAction {
     Resume,
     /// Compare every key with the source, or send every key to the sink again.
     Verify,
-    /// Start a switchover. With `force`, also if the format level is too low to keep leases and fencing tokens.
-    Switch {
-        force: bool,
-    },
+    /// Start a switchover.
+    Switch,
     /// Start or stop copying the source's users.
     CopyUsers(bool),
     /// As `Promote`, but only if the sync is paused.
@@ -184,14 +182,14 @@ impl SyncService {
             SyncAction::Verify if sends_changes_only(&before.mirror) => {
                 return invalid(format!("{name} sends only changes, not existing keys"));
             }
-            SyncAction::Switch { .. } if before.mirror.is_feed() => {
+            SyncAction::Switch if before.mirror.is_feed() => {
                 return invalid(format!("{name} has no source to switch over with"));
             }
             SyncAction::Pause => MirrorChange::Pause { name: name.to_owned(), is_paused: true },
             SyncAction::Resume => MirrorChange::Pause { name: name.to_owned(), is_paused: false },
             SyncAction::Verify => MirrorChange::Compare { name: name.to_owned() },
-            SyncAction::Switch { force } => {
-                node.check_sync(SyncCheck::Switch { name: name.to_owned(), force }, deadline).await?;
+            SyncAction::Switch => {
+                node.check_sync(SyncCheck::Switch(name.to_owned()), deadline).await?;
                 // The checks take time, in which the caller may lose its role.
                 node = self.context.authorize_change(&caller, deadline).await?;
                 MirrorChange::Switch { name: name.to_owned() }
@@ -231,9 +229,10 @@ impl SyncService {
     }
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
-        let seen = self.context.node.source_status(name);
-        let reached = self.context.node.synced_revision(name, mirror);
-        let failed_switch = self.context.node.failed_switch(name).or_else(|| self.context.node.pause_reason(name));
+        let seen = self.context.node.syncs().source_status(name);
+        let reached = self.context.node.syncs().synced_revision(name, mirror);
+        let failed_switch =
+            self.context.node.syncs().failed_switch(name).or_else(|| self.context.node.syncs().pause_reason(name));
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }
 }

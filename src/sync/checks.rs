@@ -71,7 +71,7 @@ async fn run(node: Node, files: SyncFiles, check: SyncCheck) -> Result<(), Inter
                 Box::pin(check_source(&node, &files, &declaration)).await
             }
         }
-        SyncCheck::Switch { name, .. } => Box::pin(check_switch(&node, &files, &name)).await,
+        SyncCheck::Switch(name) => Box::pin(check_switch(&node, &files, &name)).await,
         SyncCheck::Users { declaration, allows_loop } => {
             Box::pin(check_export(&node, &files, &parse(&declaration)?, allows_loop)).await
         }

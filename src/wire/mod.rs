@@ -75,8 +75,7 @@ pub use overview::{
     ArchivePoint, ArchivedFull, AuditSearchPage, BackupWindowsReply, LeaderSyncsReply, MirroredPrefix,
     PermissionsReply, RestoreWindow, TransferPreview, ZoneStatus,
 };
-pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem};
-pub(crate) use problem::{ProblemBody, Reason};
+pub use problem::{Code, Invalid, LeaderHint, OutcomeKind, Problem, Reason};
 pub use quotas::{QuotaInfo, QuotasReply, SetQuotaRequest};
 pub use roles::{RangeRight, RangeRightFields, RoleDetails, RoleDetailsReply, RolePatch, RoleRights, UserPatch};
 pub use selector::Selector;

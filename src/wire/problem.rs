@@ -267,9 +267,10 @@ pub struct LeaderHint {
 }
 
 /// Distinguishes rejections that share a [`Code`] and that a client handles differently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Reason {
+#[non_exhaustive]
+pub enum Reason {
     /// The request needs a higher format level than the cluster has.
     FormatLevelTooLow,
     /// The response is too large to be stored for an idempotency key.
@@ -281,19 +282,7 @@ pub(crate) enum Reason {
     Unknown,
 }
 
-/// A problem document as it is sent. `reason` is not a field of [`Problem`], because programs may construct that struct.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ProblemBody {
-    #[serde(flatten)]
-    pub(crate) problem: Problem,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) reason: Option<Reason>,
-}
-
 /// A problem document: `application/problem+json`, RFC 9457.
-///
-/// Some documents also have the field `reason`, which refines `code`: `format_level_too_low`,
-/// `stored_response_too_large` or `protected_mode`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Problem {
     /// Names the kind of problem: `urn:quorate:problem:<code>`.
@@ -317,6 +306,10 @@ pub struct Problem {
     /// The leader, where it helps and is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<LeaderHint>,
+    /// Refines `code`, where a client handles the cases differently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(inline)]
+    pub reason: Option<Reason>,
 }
 
 impl Problem {

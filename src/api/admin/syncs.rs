@@ -209,7 +209,7 @@ pub(in crate::api) async fn delete_sync(api: &Api, call: &Call) -> Result<Respon
 
 async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response, Failure> {
     let status = api.service().syncs.control_sync(call.request(api, (name(call), action))?).await?;
-    json(if matches!(action, SyncAction::Switch { .. }) { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
+    json(if action == SyncAction::Switch { StatusCode::ACCEPTED } else { StatusCode::OK }, &info(status))
 }
 
 /// Pause, resume, verify, switch or promote a sync
@@ -239,13 +239,14 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 ))]
 pub(in crate::api) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-    let force = call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?.unwrap_or(false);
+    // `force` is accepted, and has no effect.
+    call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?;
     call.reject_idempotency_key()?;
     let action = match order {
         "pause" => SyncAction::Pause,
         "resume" => SyncAction::Resume,
         "verify" => SyncAction::Verify,
-        "switch" => SyncAction::Switch { force },
+        "switch" => SyncAction::Switch,
         "promote" => SyncAction::Promote,
         "copy-users" => SyncAction::CopyUsers(true),
         "stop-copying-users" => SyncAction::CopyUsers(false),

@@ -24,7 +24,7 @@ use crate::node::{Consistency, WriteError};
 use crate::service::{Caller, Freshness, Permit, Request, ResponseBudget, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{KeySpan, OpReply, Permission, RequestId, StateView, Txn, TxnReply};
 use crate::types::Revision;
-use crate::wire::{Invalid, LeaderHint, Problem, ProblemBody};
+use crate::wire::{Invalid, LeaderHint, Problem};
 
 pub(super) const REVISION: HeaderName = HeaderName::from_static("quorate-revision");
 const STALENESS: HeaderName = HeaderName::from_static("quorate-staleness-ms");
@@ -284,9 +284,9 @@ impl Call {
                 name: member.name,
                 client_url: member.client_url,
             }),
+            reason: class.reason,
         };
-        let body = ProblemBody { problem, reason: class.reason };
-        let mut response = json(class.status, &body).unwrap_or_else(|_| Response::new(Body::empty()));
+        let mut response = json(class.status, &problem).unwrap_or_else(|_| Response::new(Body::empty()));
         *response.status_mut() = class.status;
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, PROBLEM_JSON);

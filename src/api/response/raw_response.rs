@@ -63,6 +63,7 @@ fn problem(status: StatusCode, failure: &Failure) -> Problem {
         outcome: class.outcome,
         request_id: format!("{:016x}", rand::random::<u64>()),
         leader: None,
+        reason: class.reason,
     }
 }
 

@@ -80,9 +80,9 @@ pub(in crate::cli) struct Remove {
     /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
-    /// Proceed even if a member does not answer
-    #[arg(long)]
-    force: bool,
+    /// Has no effect
+    #[arg(long = "force", hide = true)]
+    _force: bool,
 }
 
 /// The flags that `add` and `set` share.
@@ -94,7 +94,7 @@ pub(in crate::cli) struct ChangeArgs {
     /// Test the object store, and change nothing
     #[arg(long)]
     dry_run: bool,
-    /// Proceed even if the object store is unusable, or a member does not answer
+    /// Proceed even if the object store is unusable
     #[arg(long)]
     force: bool,
 }
@@ -136,7 +136,7 @@ impl Set {
 
 impl Remove {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        print(global, &global.client()?.remove_backup(&self.name, self.force).await?.value)
+        print(global, &global.client()?.remove_backup(&self.name).await?.value)
     }
 }
 

@@ -4,7 +4,6 @@
 //! stays unused until it has the recorded id, or a new one from `quorate backup init`.
 
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -16,7 +15,6 @@ use crate::backup::repository::directory::{self, DirectoryGuard, DirectoryId, ID
 use crate::backup::repository::{Repository, StoreError};
 use crate::backup::{address, marker, probe, target};
 use crate::clock::{self, Instant};
-use crate::node::context::Context;
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
@@ -40,7 +38,6 @@ const ADMISSION_MAX: Duration = Duration::from_secs(30);
 /// Reads and writes the cluster's records of directories.
 #[derive(Clone)]
 pub(in crate::node) struct Directories {
-    context: Arc<Context>,
     raft: RaftNode,
     submitter: Submitter,
     /// Calls to other members run here, because a pooled connection must outlive an archiver's runtime.
@@ -66,8 +63,8 @@ fn is_directory(repository: &Repository) -> bool {
 
 impl Directories {
     /// Call it in the node's runtime.
-    pub(in crate::node) fn new(context: Arc<Context>, raft: RaftNode, submitter: Submitter) -> Self {
-        Self { context, raft, submitter, runtime: Handle::current() }
+    pub(in crate::node) fn new(raft: RaftNode, submitter: Submitter) -> Self {
+        Self { raft, submitter, runtime: Handle::current() }
     }
 
     /// Prepares a store for archiving. A directory is then written only while it stays the same.

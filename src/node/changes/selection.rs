@@ -3,10 +3,9 @@
 //! It is built once, and found in a cache by the other watchers. It does not keep its segment in memory.
 
 use std::fmt;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::task::TaskTracker;
 
@@ -44,8 +43,6 @@ pub(super) const LARGE_IDLE_TIME: Duration = Duration::from_secs(10);
 pub struct KeyChange {
     /// The record of the key after the change.
     pub record: VersionedRecord,
-    /// A place for the caller to keep an encoding of the change. Watchers that share the batch share it.
-    pub form: OnceLock<Bytes>,
 }
 
 /// What watchers must have in common to share selections.
@@ -162,7 +159,7 @@ impl Selection {
             bytes += record.payload_len();
             previous_bytes += previous.value_len();
             of_revision += previous.value_len();
-            changes.push((KeyChange { record: record.clone(), form: OnceLock::new() }, previous));
+            changes.push((KeyChange { record: record.clone() }, previous));
         }
         let payload_bytes = bytes + previous_bytes;
         Ok(Self { key, changes, payload_bytes, first_missing_previous, encodings: Encodings::default() })

@@ -10,7 +10,6 @@
 //! compaction, so the node that receives the request notifies the members that it can reach.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
-use crate::state::{Applied, Level, Rejection};
+use crate::state::{Applied, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
@@ -249,6 +248,7 @@ mod tests {
 
     use super::*;
     use crate::raft::DiskReport;
+    use crate::state::Level;
     use crate::state::command::Command;
     use crate::state::{MirrorChange, Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;

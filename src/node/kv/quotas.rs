@@ -24,7 +24,7 @@ use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
 use crate::node::scrape::on_scrape;
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
-use crate::state::{Level, Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
+use crate::state::{Quota, QuotaChange, Quotas, Rejection, StateView, ViewError};
 use crate::telemetry::Metrics;
 use crate::types::{AlarmName, KeyRange, Revision};
 
@@ -326,6 +326,7 @@ pub(in crate::node) fn label(prefix: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::Level;
     use crate::state::command::Command;
     use crate::state::{Principal, StateConfig, StateMachine, Txn, TxnOp};
     use crate::storage::MemoryEngine;

@@ -164,7 +164,7 @@ impl Node {
         let archiving = parts.archiving.get_or_init(|| {
             ConfiguredArchives::of(&config.archive).record(&config.data_dir);
             let board = parts.alarms.clone();
-            let directories = Directories::new(parts.context.clone(), raft.clone(), self.1.clone());
+            let directories = Directories::new(raft.clone(), self.1.clone());
             let data = DataProfile::of(parts.context.local.directory());
             Archiving::new(&config.archive, peers.clone(), directories, data, board, metrics)
         });

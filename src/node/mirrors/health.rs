@@ -32,9 +32,8 @@ pub(crate) enum SyncCheck {
     Files(Bytes),
     /// As `Files`, and this node can read and watch the keys at the declaration's source.
     Source(Bytes),
-    /// A switchover of a mirror can finish. With `force`, also if the format level is too low to keep leases and
-    /// fencing tokens.
-    Switch { name: String, force: bool },
+    /// A switchover of the mirror with this name can finish.
+    Switch(String),
     /// A declaration's source exports its users to this node. The reverse mirror of a switchover is declared while its
     /// source still copies users from here, so it `allows_loop`.
     Users { declaration: Bytes, allows_loop: bool },
@@ -73,7 +72,7 @@ impl Node {
         let timed_out = || Err("the checks did not finish in time; try again with a longer timeout".to_owned());
         checked.unwrap_or_else(|_| timed_out()).map_err(|why| {
             let refusal = match check {
-                SyncCheck::Switch { name, .. } => MirrorRejection::CannotSwitch(format!(
+                SyncCheck::Switch(name) => MirrorRejection::CannotSwitch(format!(
                     "the sync {name} cannot switch, and nothing was changed: {why}"
                 )),
                 SyncCheck::Files(_) | SyncCheck::Source(_) | SyncCheck::Users { .. } => MirrorRejection::Invalid(why),

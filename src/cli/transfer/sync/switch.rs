@@ -27,9 +27,9 @@ pub(in crate::cli) struct Switch {
     /// The mirror
     #[arg(value_name = "NAME")]
     name: Name,
-    /// Switch even if an old format level makes keys lose or shorten their leases, or fencing tokens go backwards
-    #[arg(long)]
-    force: bool,
+    /// Has no effect
+    #[arg(long = "force", hide = true)]
+    _force: bool,
 }
 
 impl Switch {
@@ -37,10 +37,7 @@ impl Switch {
         let client = global.client()?;
         let name = &self.name;
         warn_of_lockout(&client, name).await;
-        let started = match self.force {
-            true => client.force_switch(name).await?,
-            false => client.control_sync(name, SyncAction::Switch).await?,
-        };
+        let started = client.control_sync(name, SyncAction::Switch).await?;
         let compared = started.value.compared;
         let mut last = started.value;
         let mut began = clock::now();

@@ -284,11 +284,9 @@ async fn an_invalid_target_is_rejected_with_the_reason_and_not_stored() {
         assert!(Instant::now() < deadline, "no alarm is raised");
         sleep(POLL).await;
     }
-    // A member that is down may not support the change, so it needs `force`.
+    // A quorum is enough for a change.
     cluster.nodes[2].kill();
-    let text = refused(&cluster.nodes[1], "DELETE", "/v1/backups/later", &Value::Null, 409).await;
-    assert!(text.contains("n3 did not answer"), "{text}");
-    let (status, _) = send(&cluster.nodes[1], "DELETE", "/v1/backups/later?force=true", &Value::Null).await;
+    let (status, _) = send(&cluster.nodes[1], "DELETE", "/v1/backups/later", &Value::Null).await;
     assert_eq!(status, 200);
 }
 

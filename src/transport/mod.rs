@@ -88,9 +88,6 @@ impl Channel {
 /// The largest request or answer, in bytes. The largest transaction fits, together with the other entries of an append.
 pub const FRAME_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// The largest frame that releases up to 0.2.0 accept. No larger one is sent below format level 10.
-pub(crate) const OLD_FRAME_BYTES_MAX: usize = 32 * 1024 * 1024;
-
 const _: () = assert!(FRAME_BYTES_MAX >= 2 * crate::types::limits::REQUEST_BYTES_CEILING);
 
 /// Why a call got no response.

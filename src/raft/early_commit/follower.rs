@@ -69,7 +69,7 @@ impl EarlyCommit {
         let are_txns = || commands.iter().all(|command| command.operation.txn().is_some());
         // Reads at the leader wait for the entry's commit, which may need this disk.
         let can_flush = || self.0.contacts.own_disk() != DiskHealth::Stalled && !self.0.leadership.rejects_data();
-        (self.0.contacts.distances().leader >= RTT_MIN && can_flush() && self.is_level_reached() && are_txns())
+        (self.0.contacts.distances().leader >= RTT_MIN && can_flush() && are_txns())
             .then(|| self.0.state.outcomes.ticket(commands.len()))
     }
 

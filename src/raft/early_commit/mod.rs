@@ -26,7 +26,6 @@ use prometheus_client::metrics::counter::Counter;
 
 use self::follower::ReceivedNotices;
 use self::leader::Offers;
-pub(super) use self::leader::{ForwardedCommands, Origin};
 use self::notifier::Notifier;
 use super::config::Timers;
 use super::health::contacts::Contacts;
@@ -37,7 +36,8 @@ use super::read::local::LocalReads;
 use super::store::state_store::{StateAccess, StateStore};
 use super::types::{LogId, TypeConfig};
 use crate::latest_value;
-use crate::state::Level;
+
+pub(super) use self::leader::{ForwardedCommands, Origin};
 
 /// Over a shorter round trip, the notices cost more time than they save.
 const RTT_MIN: Duration = Duration::from_micros(1_500);
@@ -86,12 +86,6 @@ impl EarlyCommit {
             notifier,
             commands,
         }))
-    }
-
-    /// Whether the cluster's format level guarantees that all members support tickets, flush notices and lease
-    /// promises.
-    pub(super) fn is_level_reached(&self) -> bool {
-        *self.0.state.levels().borrow() >= Level::CHECKED_APPLY
     }
 
     pub(super) async fn run(self) {

@@ -45,7 +45,7 @@ async fn run_loops(node: &Failover, watch: &HealthWatch<'_>) {
             loops.entry(id).or_insert_with(|| {
                 let called = member.clone();
                 let peer_loop = async move {
-                    let probes = Probes { peers: &node.peers, state: &node.state, id, member: &called };
+                    let probes = Probes { peers: &node.peers, id, member: &called };
                     PeerLoop::new(node, watch, checks, probes).run().await;
                 };
                 (member.clone(), Box::pin(peer_loop))

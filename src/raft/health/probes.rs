@@ -9,9 +9,7 @@ use futures::future::join_all;
 use crate::clock;
 use crate::raft::peer::messages::{LeadershipStatus, Request, Response};
 use crate::raft::peer::peers::{PeerError, Peers};
-use crate::raft::store::state_store::StateAccess;
 use crate::raft::types::Vote;
-use crate::state::Level;
 use crate::transport::{Channel, Pipe};
 use crate::types::{Member, NodeId};
 
@@ -47,7 +45,6 @@ impl LeaderCondition {
 #[derive(Clone, Copy)]
 pub(super) struct Probes<'a> {
     pub(super) peers: &'a Peers,
-    pub(super) state: &'a StateAccess,
     pub(super) id: NodeId,
     pub(super) member: &'a Member,
 }
@@ -55,29 +52,17 @@ pub(super) struct Probes<'a> {
 impl Probes<'_> {
     /// Asks for the member's health report, on a connection that no other call uses. Returns that connection.
     pub(super) async fn report(self, mut pipe: Option<Box<dyn Pipe>>) -> Option<Box<dyn Pipe>> {
-        let Self { peers, id, member, .. } = self;
+        let Self { peers, id, member } = self;
         let timeout = peers.contacts.timers().election_max;
-        let mut result = peers.call_on(&mut pipe, id, member, &self.report_request(), timeout).await;
-        if matches!(result, Err(PeerError::Refused(_))) {
-            // The member is of an older version.
-            result = peers.call_on(&mut pipe, id, member, &Request::LeadershipStatus, timeout).await;
-        }
-        match result {
-            Ok((Response::Health(report), took)) => peers.contacts.probed(id, took, Some(report)),
-            Ok((_, took)) => peers.contacts.probed(id, took, None),
-            // After a rejection, the address may lead to another node by now.
-            Err(_) => return None,
-        }
+        let result = peers.call_on(&mut pipe, id, member, &self.report_request(), timeout).await;
+        // After a rejection, the address may lead to another node by now.
+        let Ok((Response::Health(report), took)) = result else { return None };
+        peers.contacts.probed(id, took, report);
         pipe
     }
 
     fn report_request(self) -> Request {
-        // Below that level, a member may run the first version, which gets only requests that it can read.
-        if *self.state.levels().borrow() >= Level::LOCAL_READS {
-            Request::Health { yielding: self.peers.contacts.own_health().yielding }
-        } else {
-            Request::LeadershipStatus
-        }
+        Request::Health { yielding: self.peers.contacts.own_health().yielding }
     }
 
     /// The error of a new connection, if two have failed while the member responds on open ones.
@@ -97,10 +82,10 @@ impl Probes<'_> {
 
     /// Sends a padded request. Any response shows that it has arrived, even a rejection.
     async fn send_on_new_connection(self) -> Result<(), PeerError> {
-        let Self { peers, id, member, .. } = self;
+        let Self { peers, id, member } = self;
         let timeout = peers.contacts.timers().election_max;
         let mut pipe = peers.connect(id, member, timeout).await?;
-        // Every version ignores the bytes after a request.
+        // The member ignores the bytes after a request.
         let mut request = Vec::from(peers.encode(id, member, &self.report_request()).await?);
         request.resize(CHECK_BYTES, 0);
         // That leaves time for retransmissions.
@@ -116,18 +101,12 @@ impl Probes<'_> {
         let Self { peers, id, .. } = self;
         let leader = peers.located(id, self.member);
         let watch = Request::WatchLeader { hold_ms: u64::try_from(hold.as_millis()).unwrap_or(u64::MAX) };
-        let status = Request::LeadershipStatus;
         let timeout = peers.contacts.timers().election_max;
         let mut deadline = clock::now() + hold + timeout;
         let mut response = peers.call(id, &leader, Channel::Control, &watch, hold + timeout).await;
-        if matches!(response, Err(PeerError::Refused(_))) {
-            // The leader is of an older version.
-            deadline = clock::now() + timeout;
-            response = peers.call(id, &leader, Channel::Control, &status, timeout).await;
-        }
         if matches!(response, Err(PeerError::Call(_))) && clock::now() < deadline {
             deadline = clock::now() + timeout;
-            response = peers.call_fresh(id, &leader, Channel::Control, &status, timeout).await;
+            response = peers.call_fresh(id, &leader, Channel::Control, &Request::LeadershipStatus, timeout).await;
         }
         match response {
             Ok(Response::LeadershipStatus(status)) => LeaderCondition::of(vote, &status),
@@ -141,15 +120,9 @@ impl Probes<'_> {
     ///
     /// A ping has the timeout of a heartbeat, because a leader whose heartbeats all time out can't serve requests.
     pub(super) async fn ping(self) -> Option<LeadershipStatus> {
-        let Self { peers, id, member, .. } = self;
-        let channel = Channel::Heartbeat;
+        let Self { peers, id, member } = self;
         let timeout = peers.contacts.call_timeout(id);
-        let mut response = peers.call_located(id, member, channel, &Request::WatchLeader { hold_ms: 0 }, timeout).await;
-        if matches!(response, Err(PeerError::Refused(_))) {
-            // The member is of an older version.
-            response = peers.call_located(id, member, channel, &Request::LeadershipStatus, timeout).await;
-        }
-        match response {
+        match peers.call_located(id, member, Channel::Heartbeat, &Request::WatchLeader { hold_ms: 0 }, timeout).await {
             Ok(Response::LeadershipStatus(status)) => Some(status),
             Ok(_) | Err(_) => None,
         }
@@ -157,7 +130,7 @@ impl Probes<'_> {
 
     /// Uses the connections that a failover needs, because a new one takes two round trips. Returns whether all work.
     pub(super) async fn warm_up(self) -> bool {
-        let Self { peers, id, member, .. } = self;
+        let Self { peers, id, member } = self;
         let timeout = peers.contacts.timers().election_max;
         let request = Request::LeadershipStatus;
         let channels = [Channel::Control, Channel::Append, Channel::Forward];

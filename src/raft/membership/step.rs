@@ -1,7 +1,7 @@
 //! One log entry of a membership change. Each change of the voters passes through a joint membership.
 //!
 //! openraft's own edits skip that if all old and new quorums intersect. But early commit, read leases and the witness
-//! are designed and modelled for joint consensus, and members of earlier releases expect it.
+//! are designed and modelled for joint consensus.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -122,21 +122,21 @@ pub(in crate::raft) enum Request {
     /// Asks a voter to withhold its vote for a fixed time, so that the leader holds a read lease.
     LeasePromise { leader: Vote },
     /// Announces the export of a shared snapshot, whose length and SHA-256 are not known yet. The offer has an
-    /// estimated length, and a `Fingerprint::Header`. [`Self::SnapshotEnd`] has the length. From format level 10 on.
+    /// estimated length, and a `Fingerprint::Header`. [`Self::SnapshotEnd`] has the length.
     SnapshotStreamBegin(SnapshotOffer),
-    /// Asks the leader for a grant to serve local reads. From format level 10 on.
+    /// Asks the leader for a grant to serve local reads.
     ReadGrant,
     /// A leader's [`Self::FlushNotice`], with the readers that must have an entry before it is committed early.
     FlushNoticeWithReaders(FlushNotice, Vec<NodeId>),
-    /// Asks a voter whether it can use the store of a new witness. From format level 10 on, as are the next two.
+    /// Asks a voter whether it can use the store of a new witness.
     CheckWitness(WitnessLocation),
     /// Asks a member what it knows about the witness with this id.
     WitnessReport(NodeId),
     /// Notifies the leader of a cluster with a witness that the sender is about to stop.
     StopNotice,
-    /// Asks for the highest number that the series of this witness is known to have reached. Older versions refuse it.
+    /// Asks for the highest number that the series of this witness is known to have reached.
     WitnessHighest(NodeId),
-    /// Asks for the member's health report. A leader that yields sends its vote. Older versions refuse it.
+    /// Asks for the member's health report. A leader that yields sends its vote.
     Health { yielding: Option<Vote> },
 }
 
@@ -293,7 +293,7 @@ pub(in crate::raft) enum ForwardRefusal {
 
 /// The microseconds that forwarded commands spent in each of [`Self::STAGES`] that they reached on the leader.
 ///
-/// It follows the bytes of a [`Response::Forward`]. Older members ignore such bytes, and send none.
+/// It follows the bytes of a [`Response::Forward`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::raft) struct LeaderTimes([Option<u32>; 4]);
 
@@ -393,7 +393,7 @@ pub(in crate::raft) fn encode_timed_response(response: &Response, times: LeaderT
     encode(&(response, times), 0)
 }
 
-/// Encodes a conflict, followed by a hint for the leader's next append. Releases up to 0.3.0 ignore the hint.
+/// Encodes a conflict, followed by a hint for the leader's next append.
 pub(in crate::raft) fn encode_conflict(hint: &[LogId]) -> Result<Bytes, MessageError> {
     encode(&(Response::Append(AppendResponse::Conflict), hint), 0)
 }

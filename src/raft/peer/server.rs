@@ -35,19 +35,16 @@ use crate::raft::replication::heartbeat;
 use crate::raft::replication::snapshot_transfer::Receiver;
 use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
-use crate::state::{Batch, Level, Outcome};
+use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{self, Stage};
-use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, OLD_FRAME_BYTES_MAX, PeerCaller, PeerHandler};
+use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerCaller, PeerHandler};
 use crate::types::{ClusterId, NodeId};
 
 /// The upper limit for the timeout that a caller requests.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_mins(2);
 
 /// The most bytes of outcomes in the response to a forwarded round: a frame, less its overhead.
-fn outcomes_bytes_max(level: Level) -> usize {
-    let frame = if level >= Level::LARGE_TXNS { FRAME_BYTES_MAX } else { OLD_FRAME_BYTES_MAX };
-    frame - 1024
-}
+const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 /// The peer RPC handler of one node.
 pub(in crate::raft) struct PeerServer {
@@ -287,8 +284,7 @@ impl PeerServer {
         if outcomes.is_ok() && self.state.integrity.is_out_of_service() {
             return Err(ForwardRefusal::Unknown("the leader's replica was quarantined during the write".into()));
         }
-        let bytes_max = outcomes_bytes_max(self.state.reader().applied().level);
-        outcomes.map(|outcomes| outcomes_that_fit(outcomes, bytes_max)).map_err(|error| match error {
+        outcomes.map(|outcomes| outcomes_that_fit(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {
             ProposeError::NotLeader(hint) => ForwardRefusal::NotLeader(hint),
             ProposeError::Unknown(reason) => ForwardRefusal::Unknown(reason),
             ProposeError::NoLeader | ProposeError::NoQuorum | ProposeError::Overloaded | ProposeError::Stopping => {

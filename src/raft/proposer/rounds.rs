@@ -29,7 +29,7 @@ use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::log_store::FlushTime;
 use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
 use crate::transport::tcp::FORWARD_CONNECTIONS_MAX;
-use crate::transport::{BoxFuture, OLD_FRAME_BYTES_MAX};
+use crate::transport::{BoxFuture, FRAME_BYTES_MAX};
 use crate::types::NodeId;
 
 /// The most rounds in flight into this node's own log on loopback. With 64 and 256 clients, two gave up to 15 % more
@@ -60,9 +60,9 @@ const ENTRY_COMMANDS_MAX: usize = 1_024;
 /// An entry is not filled beyond this many bytes; a single larger command still gets its own.
 const ENTRY_BYTES_TARGET: usize = 1024 * 1024;
 
-/// The limit for the expected response size of an entry's commands (`sizes::reply_weight`). It is half of the largest
-/// message that the leader can return to a follower of any release.
-const ENTRY_REPLY_BYTES_TARGET: usize = OLD_FRAME_BYTES_MAX / 2;
+/// The limit for the expected response size of an entry's commands (`sizes::reply_weight`). That size is only a
+/// guess, so the limit is far below the largest message that the leader can return to a follower.
+const ENTRY_REPLY_BYTES_TARGET: usize = FRAME_BYTES_MAX / 4;
 
 /// The pause before a retry, after the presumed leader has rejected a round.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -168,8 +168,7 @@ fn set_progress(groups: &[ProposalGroup], progress: RoundProgress) {
     groups.iter().for_each(|group| *group.stage.1.lock() = progress);
 }
 
-/// Splits the duration of a forwarded call into stages. A leader of an older version reports no stage times, so the
-/// whole duration counts as forwarding.
+/// Splits the duration of a forwarded call into stages. Without the leader's times, all of it counts as forwarding.
 fn forwarded_times(took: Duration, at_leader: Option<LeaderTimes>) -> StageTimes {
     let times = at_leader.map(StageTimes::from).unwrap_or_default();
     times.with(Stage::Forwarding, took.saturating_sub(times.total()))

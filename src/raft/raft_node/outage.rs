@@ -16,7 +16,6 @@ impl RaftNode {
     /// Whether a member would probably yield the leadership if it were transferred there.
     pub(crate) fn is_unfit(&self, id: NodeId) -> bool {
         let contacts = &self.0.server.read_index.peers.contacts;
-        // An older version sends neither reports nor probes.
         let cannot_call = contacts
             .report(id)
             .is_some_and(|report| !contacts.is_called_by(id) || report.unconnectable.contains(&self.id()));

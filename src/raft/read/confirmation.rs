@@ -133,8 +133,6 @@ impl ReadIndexSource {
         let leader_status = match leader_status {
             // If this node has voted for a later leader, the responding one is outdated.
             Ok(status) if status.leads && status.vote.leader_id >= own.vote.leader_id => status,
-            // The leader may be of an older version.
-            Err(PeerError::Refused(_)) => return Ok(None),
             Ok(_) | Err(_) => return Err(BarrierError::NoLeader),
         };
         let leader_id: LeaderId = leader_status.vote.leader_id;

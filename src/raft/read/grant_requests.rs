@@ -10,7 +10,6 @@ use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::voters;
 use crate::raft::peer::messages::{GrantRefusal, ReadGrant, Request, Response};
 use crate::raft::store::state_store::StateAccess;
-use crate::state::Level;
 use crate::types::{LogIndex, Member, NodeId};
 
 /// The interval between requests for a grant.
@@ -87,11 +86,7 @@ impl ReadIndexSource {
             let requested = Uptime::now();
             let is_overdue = granted_at.unwrap_or(began).elapsed() > WARN_AFTER;
             let mut problem = None;
-            if *state.levels().borrow() < Level::LOCAL_READS {
-                problem = is_overdue.then(|| {
-                    format!("they need format level {}; see 'quorate level raise --help'", Level::LOCAL_READS)
-                });
-            } else if self.local.is_enabled() && !state.integrity.is_out_of_service() {
+            if self.local.is_enabled() && !state.integrity.is_out_of_service() {
                 match self.call_for_lease(leader, member, &Request::ReadGrant, &mut pipe).await {
                     Ok(Response::ReadGrant(Ok(grant))) => {
                         *self.local.held.lock() = Some(HeldGrant { grant, requested });

@@ -184,7 +184,6 @@ impl ReadIndexSource {
 
     /// Makes a promise to `leader`; returns whether it did.
     pub(in crate::raft) async fn promise(&self, votes: &VoteGate, leader: Vote) -> bool {
-        // Below that level, this node may restart as an older version, which keeps no promise.
-        self.early_commit.is_level_reached() && votes.promise(&self.raft, leader).await.unwrap_or(false)
+        votes.promise(&self.raft, leader).await.unwrap_or(false)
     }
 }

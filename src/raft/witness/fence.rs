@@ -22,7 +22,7 @@ impl WitnessLocation {
         if numbers.is_empty() {
             return Err(objects.missing(0));
         }
-        // An older version takes any gap for the end of the series, so each gap gets a fence too.
+        // The old cluster may run an older version, which takes a gap for the end of the series. So each gap gets a fence.
         let ends = numbers.iter().rev().filter(|number| !numbers.contains(&number.saturating_add(1)));
         for end in ends.copied().collect::<Vec<_>>() {
             append_fence(&objects, end, is_dry_run).await?;

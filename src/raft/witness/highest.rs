@@ -15,7 +15,6 @@ use crate::raft::config::TICK;
 use crate::raft::election::failover::Failover;
 use crate::raft::membership::quorum::voters;
 use crate::raft::peer::messages::{Request, Response};
-use crate::raft::peer::peers::PeerError;
 use crate::transport::Channel;
 use crate::types::{Member, NodeId};
 
@@ -72,20 +71,11 @@ pub(super) async fn exchange(node: &Failover, witness: NodeId, series: &Series) 
 }
 
 async fn ask(node: &Failover, witness: NodeId, id: NodeId, member: &Member) -> Option<u64> {
-    // An older version refuses the first request.
-    for request in [Request::WitnessHighest(witness), Request::WitnessReport(witness)] {
-        match node
-            .peers
-            .call_located(id, member, Channel::Control, &request, node.peers.contacts.call_timeout(id))
-            .await
-        {
-            Ok(Response::WitnessHighest(number)) => return Some(number),
-            Ok(Response::WitnessReport(report)) => return report.number,
-            Err(PeerError::Refused(_)) => {}
-            Ok(_) | Err(_) => break,
-        }
+    let timeout = node.peers.contacts.call_timeout(id);
+    match node.peers.call_located(id, member, Channel::Control, &Request::WitnessHighest(witness), timeout).await {
+        Ok(Response::WitnessHighest(number)) => Some(number),
+        Ok(_) | Err(_) => None,
     }
-    None
 }
 
 #[cfg(test)]

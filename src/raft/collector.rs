@@ -11,7 +11,9 @@ use openraft::{Instant as _, RaftMetrics};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
 
+use super::context::RaftContext;
 use super::leadership::{Leader, Leadership};
 use super::log_store::LogStore;
 use super::store::state_store::StateAccess;
@@ -20,12 +22,12 @@ use crate::clock;
 
 /// Reads Raft's state, the store's sizes and the snapshot's age at each scrape.
 pub(super) struct RaftCollector {
-    pub(super) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
-    pub(super) leadership: Leadership,
+    metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    leadership: Leadership,
     /// After this long without contact with the leader, the node reports that it has no leader.
-    pub(super) silence: Duration,
-    pub(super) state: StateAccess,
-    pub(super) log: LogStore,
+    silence: Duration,
+    state: StateAccess,
+    log: LogStore,
 }
 
 impl fmt::Debug for RaftCollector {
@@ -38,6 +40,18 @@ impl fmt::Debug for RaftCollector {
 type Reading = (&'static str, &'static str, Option<f64>);
 
 impl RaftCollector {
+    /// Registers the log's metrics too. The registry outlives the node, so the collector holds only what it reads.
+    pub(super) fn register(node: &RaftContext, registry: &mut Registry) {
+        node.log.register_metrics(registry);
+        registry.register_collector(Box::new(Self {
+            metrics: node.raft.metrics(),
+            leadership: node.leadership.clone(),
+            silence: node.timers.leader_silence(),
+            state: node.state.clone(),
+            log: node.log.clone(),
+        }));
+    }
+
     fn raft(&self) -> Vec<Reading> {
         let raft = self.metrics.borrow_watched().clone();
         let number = |value: Option<u64>| value.map(|value| value as f64);

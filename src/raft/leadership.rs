@@ -3,26 +3,23 @@
 //! In openraft, a leader that has lost its quorum considers itself leader until it hears of a successor. Here it counts
 //! as no leader, once `health::quorum` has decided so.
 //!
-//! A member that is cut off lets no request wait for a leader, so that its clients try another member. A member whose
-//! disk is too full for the leader's entries is cut off too, because its watches would stop without an error.
-//!
 //! The result is a hint, not a proof: another member may be the leader by now.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftServerMetrics;
 use openraft::type_config::alias::WatchReceiverOf;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use tokio_util::sync::CancellationToken;
 
 use super::election::detector::FailureDetector;
-use super::membership::change::Roster;
+use super::health::quorum::{LeaderFacts, Outage};
+use super::membership::quorum::Roster;
 use super::rollback::findings::{Action, Findings};
 use super::types::{LeaderId, StoredMembership, TypeConfig, Vote};
-use crate::clock::{self, Instant};
+use crate::clock;
 use crate::latest_value;
 use crate::types::{Member, NodeId, Term};
 
@@ -37,28 +34,6 @@ pub enum Leader {
     None,
 }
 
-/// Why requests should not wait at this node.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Outage {
-    /// This node leads, and has lost its quorum.
-    pub(super) lost_quorum: bool,
-    /// This node is cut off.
-    pub(super) cut_off: bool,
-}
-
-impl Outage {
-    pub(super) fn is_active(self) -> bool {
-        self.lost_quorum || self.cut_off
-    }
-}
-
-/// The timestamp of an event that has not happened yet.
-const NEVER: u64 = u64::MAX;
-
-/// How long a rejection for lack of disk space stays in effect. A leader resends rejected data within this time, so
-/// data that is not resent was a duplicate, or came from a deposed leader.
-const REJECTION_AGE_MAX: Duration = Duration::from_secs(30);
-
 /// This node's view of the leadership, based on openraft's metrics. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct Leadership {
@@ -66,24 +41,10 @@ pub(super) struct Leadership {
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// Fed by [`Self::announce_changes`].
     changes: latest_value::Sender<()>,
-    /// When the leader last contacted this node, in milliseconds since `epoch`; [`NEVER`] if not since startup.
-    heard_ms: Arc<AtomicU64>,
-    epoch: Instant,
-    /// When this node last began a leadership transfer, in milliseconds since `epoch`.
-    transfer_began_ms: Arc<AtomicU64>,
-    /// The number of messages received from a leader that is not known to lack a quorum.
-    contacts: Arc<AtomicU64>,
-    /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
-    leader_lacks_quorum: Arc<AtomicBool>,
-    /// Whether this node's last probe of the leader got no response.
-    leader_is_unreachable: Arc<AtomicBool>,
-    /// When an append last found a checkpoint waiting for disk space.
-    checkpoint_wait_ms: Arc<AtomicU64>,
-    /// When this node rejected the leader's last entries or snapshot for lack of disk space.
-    rejected_ms: Arc<AtomicU64>,
+    facts: Arc<Mutex<LeaderFacts>>,
     /// The rollbacks that this node has detected.
     pub(super) findings: Arc<Findings>,
-    /// The latest decision of `health::quorum`.
+    /// [`LeaderFacts::outage`], for the requests that wait.
     outage: Arc<latest_value::Sender<Outage>>,
     detector: FailureDetector,
     /// The number of terms whose leader this node has seen.
@@ -96,19 +57,11 @@ impl Leadership {
         metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
         findings: Arc<Findings>,
     ) -> Self {
-        let never = || Arc::new(AtomicU64::new(NEVER));
         Self {
             me,
             metrics,
             changes: latest_value::Sender::new(()),
-            heard_ms: never(),
-            epoch: clock::now(),
-            transfer_began_ms: never(),
-            contacts: Default::default(),
-            leader_lacks_quorum: Default::default(),
-            leader_is_unreachable: Arc::default(),
-            checkpoint_wait_ms: Arc::new(AtomicU64::new(NEVER)),
-            rejected_ms: Arc::new(AtomicU64::new(NEVER)),
+            facts: Arc::default(),
             findings,
             outage: Default::default(),
             detector: FailureDetector::default(),
@@ -116,28 +69,32 @@ impl Leadership {
         }
     }
 
-    /// Records a message from the leader, which is therefore alive and can reach this node.
-    pub(super) fn heard(&self) {
-        self.note(&self.heard_ms);
+    /// Records a message from the leader. Each append passes here.
+    pub(super) fn heard(&self, rejects_data: bool) {
         self.detector.contact();
-        // An older leader in a minority still sends heartbeats now and then, and a link can fail in one direction.
-        let faults = [&self.leader_lacks_quorum, &self.leader_is_unreachable];
-        if faults.iter().any(|fault| fault.load(Ordering::Relaxed)) || self.rejects_data() {
-            return;
+        self.update(|facts| facts.note_message(clock::now(), rejects_data));
+    }
+
+    /// Changes the facts, and publishes the outage that follows from them. Returns the outage before and after.
+    fn update(&self, change: impl FnOnce(&mut LeaderFacts)) -> (Outage, Outage) {
+        let mut facts = self.facts.lock();
+        let before = facts.outage();
+        change(&mut facts);
+        let after = facts.outage();
+        // Under the lock, so that outages are published in order.
+        if after != before {
+            self.outage.send_replace(after);
         }
-        self.contacts.fetch_add(1, Ordering::SeqCst);
-        if self.is_cut_off() {
-            self.outage.send_modify(|outage| outage.cut_off = false);
-        }
+        (before, after)
     }
 
     /// Records whether the leader could be reached for a read index, and then had no quorum to confirm it.
     pub(super) fn set_leader_lacks_quorum(&self, lacks_quorum: bool) {
-        self.leader_lacks_quorum.store(lacks_quorum, Ordering::Relaxed);
+        self.facts.lock().lacks_quorum = lacks_quorum;
     }
 
     pub(super) fn set_leader_unreachable(&self, is_unreachable: bool) {
-        self.leader_is_unreachable.store(is_unreachable, Ordering::Relaxed);
+        self.facts.lock().is_unreachable = is_unreachable;
     }
 
     /// Notifies the subscribers after a finding has changed the result of [`Self::leader`].
@@ -145,67 +102,28 @@ impl Leadership {
         self.changes.send_replace(());
     }
 
-    /// Records whether entries or a snapshot from the leader fit on the disk, and passes that result on.
-    pub(super) fn note_disk_check<E>(&self, check: Result<(), E>) -> Result<(), E> {
-        check
-            .inspect(|()| self.rejected_ms.store(NEVER, Ordering::Relaxed))
-            .inspect_err(|_| self.note(&self.rejected_ms))
-    }
-
-    /// Records whether accepted entries can't be applied, because their checkpoint waits for disk space.
-    pub(super) fn note_checkpoint_wait(&self, is_waiting: bool) {
-        match is_waiting {
-            true => self.note(&self.checkpoint_wait_ms),
-            false => self.checkpoint_wait_ms.store(NEVER, Ordering::Relaxed),
-        }
-    }
-
-    /// Whether the disk is too full for what the leader sends.
-    pub(super) fn rejects_data(&self) -> bool {
-        let is_recent = |moment: &AtomicU64| self.since(moment).is_some_and(|age| age < REJECTION_AGE_MAX);
-        is_recent(&self.rejected_ms) || is_recent(&self.checkpoint_wait_ms)
-    }
-
     /// Records the start of a leadership transfer. The leader stops its heartbeats then, so missing acknowledgements do
     /// not mean a lost quorum.
     pub(super) fn begin_transfer(&self) {
-        self.note(&self.transfer_began_ms);
-    }
-
-    fn note(&self, moment: &AtomicU64) {
-        let now = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
-        moment.store(now, Ordering::Relaxed);
-    }
-
-    /// The time since a recorded timestamp; `None` if it was never set.
-    fn since(&self, moment: &AtomicU64) -> Option<Duration> {
-        let noted = Some(moment.load(Ordering::Relaxed)).filter(|noted| *noted != NEVER)?;
-        Some((self.epoch + Duration::from_millis(noted)).elapsed())
+        self.facts.lock().transfer_began_at = Some(clock::now());
     }
 
     pub(super) fn began_transfer_within(&self, span: Duration) -> bool {
-        self.since(&self.transfer_began_ms).is_some_and(|begun| begun < span)
+        self.facts.lock().transfer_began_at.is_some_and(|at| at.elapsed() < span)
     }
 
     /// The number of messages received from a leader that is not known to lack a quorum.
     pub(super) fn quorate_contacts(&self) -> u64 {
-        self.contacts.load(Ordering::SeqCst)
+        self.facts.lock().quorate_contacts
     }
 
     /// Publishes the result of a quorum check. `contacts` is the count of leader messages at the time of the check.
-    pub(super) fn publish(&self, mut found: Outage, contacts: u64) {
-        let mut before = found;
-        self.outage.send_if_modified(|outage| {
-            // A heartbeat since the check means that this node is not cut off. Compare under the lock, so that none is
-            // missed.
-            found.cut_off &= self.contacts.load(Ordering::SeqCst) == contacts;
-            before = std::mem::replace(outage, found);
-            before != found
-        });
+    pub(super) fn publish(&self, found: Outage, contacts: u64, rejects_data: bool) {
+        let (before, found) = self.update(|facts| facts.last_check = (found, contacts));
         if found.lost_quorum && !before.lost_quorum {
             tracing::warn!("the leader lost its quorum; rejecting requests until a quorum responds");
         } else if found.cut_off && !before.is_active() {
-            if self.rejects_data() {
+            if rejects_data {
                 tracing::warn!("the disk is too full for the leader's entries; rejecting requests until space is free");
             } else {
                 tracing::warn!("no leader and no election; rejecting requests until a leader responds");
@@ -249,13 +167,13 @@ impl Leadership {
     pub(super) fn live_leader(&self, silence: Duration) -> Leader {
         match self.leader() {
             // After a restart, the vote on disk names a leader that this process has not heard from.
-            Leader::Other(..) if self.since(&self.heard_ms).is_none_or(|heard| heard > silence) => Leader::None,
+            Leader::Other(..) if self.facts.lock().heard_at.is_none_or(|at| at.elapsed() > silence) => Leader::None,
             leader => leader,
         }
     }
 
-    /// Logs and counts each change of leader, until `shutdown`.
-    pub(super) async fn log_changes(self, silence: Duration, shutdown: CancellationToken) {
+    /// Logs and counts each change of leader.
+    pub(super) async fn log_changes(self, silence: Duration) {
         let mut changes = self.subscribe();
         let mut logged = None;
         let mut counted_term = None;
@@ -275,10 +193,7 @@ impl Leadership {
                 logged = leader.is_known().then_some(leader);
             }
             // Silence causes no notification, so it is polled.
-            let change = tokio::time::timeout(silence, changes.changed());
-            if shutdown.run_until_cancelled(change).await.is_none() {
-                return;
-            }
+            let _ = tokio::time::timeout(silence, changes.changed()).await;
         }
     }
 
@@ -380,8 +295,6 @@ pub struct LeadershipChanges(latest_value::Receiver<()>);
 impl LeadershipChanges {
     /// Waits for the next change. Never returns once Raft has stopped.
     pub async fn changed(&mut self) {
-        if self.0.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
+        self.0.next_change().await;
     }
 }

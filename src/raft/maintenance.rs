@@ -16,16 +16,13 @@ use tokio::sync::Mutex;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use super::config::Timers;
-use super::leadership::Leadership;
-use super::log_store::LogStore;
-use super::peer::peers::Peers;
+use super::context::RaftContext;
+use super::idle;
+use super::peer::server::PeerServer;
 use super::read::barrier::{Freshness, ReadBarrier};
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
-use super::store::state_store::{StateAccess, StateStore};
+use super::store::state_store::{Raft, StateAccess, StateStore};
 use super::types::TypeConfig;
-use crate::clock;
-use crate::host;
 use crate::host::tasks::{Task, Tasks, resume_panic};
 use crate::replica::fatal::Fatal;
 use crate::replica::policy::{Decisions, Policy, SnapshotDecision};
@@ -33,6 +30,7 @@ use crate::replica::retention::{self, Follower};
 use crate::replica::sizes::{LogSizes, Measurements};
 use crate::replica::space::data_dir_of;
 use crate::types::{LogPosition, NodeId};
+use crate::{clock, host};
 
 /// An empty file in `log/` that records [`Policy::reserves_catch_up`].
 const CATCH_UP_MARKER: &str = host::data_files::RESERVES_CATCH_UP.name;
@@ -60,49 +58,34 @@ pub(crate) fn mark_catch_up_reserve(log_dir: &Path) -> bool {
     std::fs::write(log_dir.join(CATCH_UP_MARKER), []).is_ok()
 }
 
-/// Background work of one node.
-pub(super) struct Maintenance {
-    pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
-    pub(super) log: LogStore,
-    pub(super) state: StateAccess,
-    pub(super) barrier: ReadBarrier,
-    pub(super) me: NodeId,
-    pub(super) snapshot_log_bytes: u64,
-    pub(super) holds: LogHolds,
-    pub(super) receiver: Arc<Mutex<Receiver>>,
-    pub(super) fatal: Fatal,
-}
-
-impl Maintenance {
-    pub(super) fn spawn(self, tasks: &Tasks) {
-        let Self { raft, log, state, barrier, me, snapshot_log_bytes, holds, receiver, fatal } = self;
-        let keeper = StorageKeeper {
-            raft: raft.clone(),
-            log: log.clone(),
-            state: state.clone(),
-            freshness: barrier.freshness().clone(),
-            me,
-            snapshot_log_bytes,
-            holds,
-        };
-        tasks.spawn_until_stopped(Task::critical("storage policy", keeper.run()));
-        if state.integrity.is_unloaded() {
-            tasks.spawn_until_stopped(Task::critical("postponed load", load_state(raft.clone())));
-        }
-        tasks.spawn_until_stopped(Task::critical("snapshot cleanup", remove_leftovers(receiver, state)));
-        tasks.spawn_until_stopped(Task::critical("read freshness", freshness(barrier)));
-        let failures = watch_for_fatal_errors(raft, log, fatal, tasks.stopping().clone());
-        tasks.spawn_until_stopped(Task::critical("raft failures", failures));
+/// Starts the background work of one node.
+pub(super) fn spawn(
+    server: &PeerServer,
+    barrier: ReadBarrier,
+    snapshot_log_bytes: u64,
+    holds: LogHolds,
+    fatal: Fatal,
+    tasks: &Tasks,
+) {
+    let node = &server.node;
+    let keeper =
+        StorageKeeper { node: node.clone(), freshness: barrier.freshness().clone(), snapshot_log_bytes, holds };
+    tasks.spawn_until_stopped(Task::critical("storage policy", keeper.run()));
+    if node.state.integrity.is_unloaded() {
+        tasks.spawn_until_stopped(Task::critical("postponed load", load_state(node.raft.clone())));
     }
+    let cleanup = remove_leftovers(server.receiver.clone(), node.state.clone());
+    tasks.spawn_until_stopped(Task::critical("snapshot cleanup", cleanup));
+    tasks.spawn_until_stopped(Task::critical("read freshness", freshness(barrier)));
+    let failures = watch_for_fatal_errors(node.clone(), fatal, tasks.stopping().clone());
+    tasks.spawn_until_stopped(Task::critical("raft failures", failures));
+    idle::spawn(node.log.clone(), node.state.clone(), tasks);
 }
 
 /// Measures the storage, and carries out what the policy decides.
 struct StorageKeeper {
-    raft: openraft::Raft<TypeConfig, StateStore>,
-    log: LogStore,
-    state: StateAccess,
+    node: Arc<RaftContext>,
     freshness: Freshness,
-    me: NodeId,
     snapshot_log_bytes: u64,
     holds: LogHolds,
 }
@@ -111,7 +94,7 @@ impl StorageKeeper {
     async fn run(self) {
         let mut ticks = tokio::time::interval(SIZE_CHECK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let log_dir = data_dir_of(self.state.snapshots.dir()).join("log");
+        let log_dir = data_dir_of(self.node.state.snapshots.dir()).join("log");
         let mut policy = None;
         let mut is_marked = log_dir.join(CATCH_UP_MARKER).exists();
         let mut was_short = false;
@@ -121,8 +104,8 @@ impl StorageKeeper {
             if !std::mem::replace(&mut was_short, sizes.is_short) && sizes.is_short {
                 log_usage(&sizes);
             }
-            let policy =
-                policy.get_or_insert_with(|| Policy::new(self.snapshot_log_bytes, self.me, clock::now(), &sizes));
+            let policy = policy
+                .get_or_insert_with(|| Policy::new(self.snapshot_log_bytes, self.node.peers.me, clock::now(), &sizes));
             policy.reserves_catch_up |= is_marked;
             let decisions = policy.decide(clock::now(), &sizes);
             self.publish_limits(&decisions, &sizes);
@@ -139,41 +122,41 @@ impl StorageKeeper {
 
     async fn measure(&self) -> Result<Measurements, tokio::task::JoinError> {
         let index = |position: LogPosition| position.index.get();
-        let purged = self.log.purged().map(index);
+        let purged = self.node.log.purged().map(index);
         // A repair also purges the log.
         self.holds.removed(purged.unwrap_or(0));
-        let followers = followers(&self.raft.metrics().borrow_watched(), self.me);
+        let followers = followers(&self.node.raft.metrics().borrow_watched(), self.node.peers.me);
         let by_members = retention::needed(followers.into_iter(), purged);
-        let members = self.raft.metrics().borrow_watched().membership_config.membership().nodes().count();
+        let members = self.node.raft.metrics().borrow_watched().membership_config.membership().nodes().count();
         let log = LogSizes {
-            bytes: self.log.size_on_disk(),
-            appended: self.log.metrics().appended_bytes.get(),
-            copied: self.state.copied_bytes(),
+            bytes: self.node.log.size_on_disk(),
+            appended: self.node.log.metrics().appended_bytes.get(),
+            copied: self.node.state.copied_bytes(),
             purged,
-            committed: self.log.committed().map(index),
-            last: self.log.last().map(index),
+            committed: self.node.log.committed().map(index),
+            last: self.node.log.last().map(index),
             needed: by_members,
             archived: None,
             has_other_members: members != 1,
         };
         // Read before the state, because a catch-up may end meanwhile.
         let is_stale = self.freshness.staleness().is_none_or(|age| age > STALE_AFTER);
-        let reader = self.state.reader();
-        let state_dir = self.state.integrity.state_dir();
-        let snapshots = Arc::clone(&self.state.snapshots);
-        snapshots.set_has_lost_values(self.state.integrity.corrupt_values().has_lost());
+        let reader = self.node.state.reader();
+        let state_dir = self.node.state.integrity.state_dir();
+        let snapshots = Arc::clone(&self.node.state.snapshots);
+        snapshots.set_has_lost_values(self.node.state.integrity.corrupt_values().has_lost());
         let mut sizes = host::blocking(move || snapshots.measure(&reader, &state_dir, log)).await?;
         // Read last, because a transfer or an archive may have started meanwhile.
         sizes.log.needed = by_members.into_iter().chain(self.holds.lowest()).min();
-        sizes.log.archived = self.log.retained_after();
-        sizes.awaits_refill = self.state.integrity.awaits_refill();
+        sizes.log.archived = self.node.log.retained_after();
+        sizes.awaits_refill = self.node.state.integrity.awaits_refill();
         sizes.is_stale = is_stale;
         Ok(sizes)
     }
 
     fn publish_limits(&self, decisions: &Decisions, sizes: &Measurements) {
-        let gauge = &self.state.snapshots.disk;
-        let reader = self.state.reader();
+        let gauge = &self.node.state.snapshots.disk;
+        let reader = self.node.state.reader();
         if let Some((usage, data)) = decisions.disk {
             gauge.set(usage, data, decisions.refill, sizes.log.appended + sizes.log.copied);
             reader.set_space_for_backlog(usage.spare());
@@ -194,14 +177,14 @@ impl StorageKeeper {
         Decisions { snapshot, remove, purge, shrinks_state, .. }: Decisions,
         sizes: &Measurements,
     ) -> Result<(), openraft::error::Fatal<TypeConfig>> {
-        let snapshots = &self.state.snapshots;
+        let snapshots = &self.node.state.snapshots;
         // A snapshot may have ended during the measurement, or have been found corrupt.
         let is_unchanged =
             || snapshots.newest().map(|file| file.last_index()) == sizes.snapshots.files.first().map(|file| file.index);
         if let Some(index) = purge.filter(|index| snapshots.newest().and_then(|file| file.last_index()) >= Some(*index))
         {
             self.holds.removed(index);
-            self.raft.trigger().purge_log(index).await?;
+            self.node.raft.trigger().purge_log(index).await?;
         }
         if !remove.is_empty() {
             let snapshots = Arc::clone(snapshots);
@@ -210,7 +193,7 @@ impl StorageKeeper {
         }
         if shrinks_state {
             // The first reopening releases the free pages, so that the second can move the last pages into them.
-            let reader = self.state.reader();
+            let reader = self.node.state.reader();
             let shrink = move || (0..2).try_for_each(|_| reader.drop_engine_caches());
             if let Some(Err(error)) = resume_panic(host::blocking(shrink).await) {
                 tracing::warn!(%error, "can't shrink the state store");
@@ -221,7 +204,7 @@ impl StorageKeeper {
             SnapshotDecision::Take => is_unchanged(),
             SnapshotDecision::Replace => is_unchanged() && snapshots.newest().is_some_and(|file| file.mark_outgrown()),
         };
-        if is_due { self.raft.trigger().snapshot().await } else { Ok(()) }
+        if is_due { self.node.raft.trigger().snapshot().await } else { Ok(()) }
     }
 }
 
@@ -242,17 +225,6 @@ fn log_usage(Measurements { log, state, snapshots, .. }: &Measurements) {
     );
 }
 
-/// Logs changes of leader, and tracks the members' addresses.
-pub(super) fn watch_leadership(leadership: &Leadership, timers: Timers, peers: Peers, tasks: &Tasks) {
-    let shutdown = tasks.stopping();
-    tasks.spawn(Task::critical(
-        "address book",
-        peers.book.follow(leadership.clone(), peers.transport, shutdown.clone()),
-    ));
-    tasks
-        .spawn(Task::critical("leader log", leadership.clone().log_changes(timers.leader_silence(), shutdown.clone())));
-}
-
 /// The replication progress of the other members; empty unless this node is the leader.
 fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
     let is_witness = |id| metrics.membership_config.membership().get_node(id).is_some_and(|member| member.is_witness());
@@ -261,7 +233,7 @@ fn followers(metrics: &RaftMetrics<TypeConfig>, me: NodeId) -> Vec<Follower> {
     replication.map(|(id, matched)| Follower { matched: matched.map(|id| id.index), heard: heard(id) }).collect()
 }
 
-async fn load_state(raft: openraft::Raft<TypeConfig, StateStore>) {
+async fn load_state(raft: Raft) {
     // Fails only if the node is stopping, or has reported a fatal error.
     let _ = raft.with_state_machine(|store: &mut StateStore| Box::pin(store.load_postponed())).await;
 }
@@ -297,14 +269,10 @@ async fn freshness(barrier: ReadBarrier) {
 }
 
 /// Reports a fatal error if the log store or openraft stops before the node does.
-async fn watch_for_fatal_errors(
-    raft: openraft::Raft<TypeConfig, StateStore>,
-    log: LogStore,
-    fatal: Fatal,
-    shutdown: CancellationToken,
-) {
+async fn watch_for_fatal_errors(node: Arc<RaftContext>, fatal: Fatal, shutdown: CancellationToken) {
+    let mut log_failure = node.log.fatal();
     let stopped = async {
-        let mut metrics = raft.metrics();
+        let mut metrics = node.raft.metrics();
         let mut is_closed = false;
         loop {
             let failure = metrics.borrow_and_update().running_state.clone().err();
@@ -321,19 +289,9 @@ async fn watch_for_fatal_errors(
     };
     tokio::select! {
         biased;
-        failure = log_failure(log.fatal()) => fatal.raise(&format!("writing the log failed: {failure}")),
+        Ok(Some(failure)) = log_failure.wait_for(Option::is_some) => {
+            fatal.raise(&format!("writing the log failed: {failure}"));
+        }
         failure = stopped => if let Some(failure) = failure { fatal.raise(&format!("Raft stopped: {failure}")) },
-    }
-}
-
-/// Waits until the log can no longer be written.
-async fn log_failure(mut fatal: super::log_store::Fatal) -> String {
-    loop {
-        if let Some(failure) = fatal.borrow_and_update().as_ref() {
-            return failure.to_string();
-        }
-        if fatal.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
     }
 }

@@ -11,6 +11,7 @@
 mod batching;
 mod collector;
 mod config;
+mod context;
 mod early_commit;
 mod election;
 mod health;
@@ -51,7 +52,8 @@ pub use leader_transfer::LeaderTransferError;
 pub use leadership::{Leader, LeadershipChanges};
 pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogRecord, LogStore, LostEnd, MemoryLog};
 pub(crate) use maintenance::mark_catch_up_reserve;
-pub use membership::change::{ChangeError, Roster};
+pub use membership::change::ChangeError;
+pub use membership::quorum::Roster;
 pub use peer::messages::vote_given;
 pub use proposer::ProposeError;
 pub(crate) use raft_node::WitnessStatus;

@@ -17,27 +17,20 @@ mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
-pub use self::committed::CommittedError;
-pub use self::open::{OpenError, RaftIdentity};
-pub use self::status::{RaftRole, RaftStatus};
-pub(crate) use self::witness::WitnessStatus;
+use super::context::RaftContext;
 use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
-use super::leadership::{Leader, Leadership, LeadershipChanges};
-use super::log_store::LogStore;
-use super::membership::change::{self as membership_change, ChangeError, Roster};
+use super::leadership::{Leader, LeadershipChanges};
+use super::membership::change::{self as membership_change, ChangeError};
+use super::membership::quorum::Roster;
 use super::peer::server::PeerServer;
-use super::proposer::Proposer;
 use super::read::barrier::{BarrierError, ReadBarrier};
 use super::read::grants::GrantPause;
-use super::store::state_store::{AppliedTo, StateAccess, StateStore};
-use super::types::TypeConfig;
+use super::store::state_store::AppliedTo;
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::replica::clocks::Clocks;
@@ -48,6 +41,11 @@ use crate::state::{Level, Mirrors, Quotas, StateReader, Targets, Users};
 use crate::transport::PeerHandler;
 use crate::types::{InternalRevision, LogPosition, Member, NodeId, Term};
 
+pub use self::committed::CommittedError;
+pub use self::open::{OpenError, RaftIdentity};
+pub use self::status::{RaftRole, RaftStatus};
+pub(crate) use self::witness::WitnessStatus;
+
 /// The interval at which a requested snapshot is polled for.
 const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
 
@@ -56,19 +54,11 @@ const SNAPSHOT_POLL: Duration = Duration::from_millis(100);
 pub struct RaftNode(Arc<Inner>);
 
 struct Inner {
-    raft: openraft::Raft<TypeConfig, StateStore>,
-    me: NodeId,
-    log: LogStore,
-    state: StateAccess,
-    proposer: Proposer,
+    node: Arc<RaftContext>,
     barrier: ReadBarrier,
-    leadership: Leadership,
     leader_transfer: LeaderTransfer,
     server: Arc<PeerServer>,
-    may_campaign: Arc<AtomicBool>,
     fatal: Fatal,
-    shutdown: CancellationToken,
-    tasks: TaskTracker,
 }
 
 impl RaftNode {
@@ -81,29 +71,29 @@ impl RaftNode {
     /// Lets this node serve linearizable reads under a read lease whenever it leads. That assumes that the members'
     /// clocks run at rates within 10 % of each other.
     pub fn enable_read_leases(&self) {
-        self.0.server.read_index.lease.enable();
+        self.0.node.lease.enable();
     }
 
     /// Lets this node serve linearizable reads under a grant whenever it follows a leader with a read lease.
     pub(crate) fn enable_local_reads(&self) {
-        self.0.server.read_index.local.enable();
+        self.0.node.local.enable();
     }
 
     /// Returns once commits no longer wait for this node as a reader.
     pub(crate) async fn disable_local_reads(&self) {
-        self.0.server.read_index.local.disable().await;
+        self.0.node.local.disable().await;
     }
 
     /// Outwaits the grants of local reads, as a leadership transfer does anyway. Call it before checking the target,
     /// so that the check is recent.
     pub(crate) async fn pause_grants(&self) -> GrantPause {
-        self.0.server.read_index.lease.grants.pause().await
+        self.0.node.lease.grants.pause().await
     }
 
     /// The readings of the members' clocks. As leader, this node uses them to timestamp commands.
     #[must_use]
     pub fn clocks(&self) -> &Clocks {
-        &self.0.server.read_index.peers.clocks
+        &self.0.node.peers.clocks
     }
 
     /// Returns once everything acknowledged anywhere before the call is applied here.
@@ -123,75 +113,75 @@ impl RaftNode {
     /// A reader of the local state.
     #[must_use]
     pub fn reader(&self) -> Arc<StateReader> {
-        self.0.state.reader()
+        self.0.node.state.reader()
     }
 
     /// Notifies of applied entries.
     #[must_use]
     pub fn applied(&self) -> latest_value::Receiver<AppliedTo> {
-        self.0.state.applied()
+        self.0.node.state.applied()
     }
 
     /// Notifies of changes to the backup targets.
     #[must_use]
     pub fn targets(&self) -> latest_value::Receiver<Targets> {
-        self.0.state.targets()
+        self.0.node.state.targets()
     }
 
     /// The format level of the cluster, as far as it is applied here.
     #[must_use]
     pub fn levels(&self) -> latest_value::Receiver<Level> {
-        self.0.state.levels()
+        self.0.node.state.levels()
     }
 
     /// The quotas as of their last declaration, count or removal. [`Self::reader`] has the current usage.
     #[must_use]
     pub fn quotas(&self) -> latest_value::Receiver<Quotas> {
-        self.0.state.quotas()
+        self.0.node.state.quotas()
     }
 
     /// Notifies of changes to users, roles and tokens.
     #[must_use]
     pub fn users(&self) -> &latest_value::Receiver<Users> {
-        self.0.state.users()
+        self.0.node.state.users()
     }
 
     /// Notifies of changes to mirrors and feeds.
     #[must_use]
     pub fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
-        self.0.state.mirrors()
+        self.0.node.state.mirrors()
     }
 
     /// Notifies of changes to internal records, such as leases.
     #[must_use]
     pub fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
-        self.0.state.internal_revisions()
+        self.0.node.state.internal_revisions()
     }
 
     /// The leader, as far as this node knows.
     #[must_use]
     pub fn leader(&self) -> Leader {
-        self.0.leadership.leader()
+        self.0.node.leadership.leader()
     }
 
     /// Like [`Self::leader`], but reports no leader if this node leads without a quorum, or if the leader has been
     /// silent for longer than `silence`.
     #[must_use]
     pub fn leader_heard(&self, silence: Duration) -> Leader {
-        self.0.leadership.leader_heard(silence)
+        self.0.node.leadership.leader_heard(silence)
     }
 
     /// The current term, at least as recent as the result of [`Self::leader`]. The term in [`Self::status`] may lag
     /// briefly.
     #[must_use]
     pub fn term(&self) -> Term {
-        self.0.leadership.term()
+        self.0.node.leadership.term()
     }
 
     /// Whether this node leads, and has a quorum as far as it knows.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.0.leadership.leads()
+        self.0.node.leadership.leads()
     }
 
     /// Transfers leadership from this node to the voter `to`, and waits until a leader is elected or `deadline` passes.
@@ -201,25 +191,25 @@ impl RaftNode {
     /// # Errors
     /// [`LeaderTransferError`]; only [`LeaderTransferError::Unknown`] leaves open who leads.
     pub async fn transfer_leadership(&self, to: NodeId, deadline: Instant) -> Result<NodeId, LeaderTransferError> {
-        self.0.leader_transfer.transfer(to, &self.0.server.read_index.lease.grants, deadline).await
+        self.0.leader_transfer.transfer(&self.0.node, to, deadline).await
     }
 
     /// The newest membership in this node's log.
     #[must_use]
     pub fn roster(&self) -> Roster {
-        self.0.leadership.roster()
+        self.0.node.leadership.roster()
     }
 
     /// The newest membership that this node knows to be committed.
     #[must_use]
     pub fn committed_roster(&self) -> Roster {
-        self.0.leadership.committed_roster()
+        self.0.node.leadership.committed_roster()
     }
 
     /// Awaits changes of the leadership and of [`Self::roster`] from now on.
     #[must_use]
     pub fn changes(&self) -> LeadershipChanges {
-        self.0.leadership.subscribe()
+        self.0.node.leadership.subscribe()
     }
 
     /// Sets the members and the voters, if this node is the leader and the membership is still the one set at `seen`.
@@ -245,11 +235,9 @@ impl RaftNode {
         voters: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<Option<LogPosition>, ChangeError> {
-        let Inner { raft, tasks, .. } = &*self.0;
-        let grants = &self.0.server.read_index.lease.grants;
         tokio::select! {
             biased;
-            result = membership_change::change(raft, tasks, grants, seen, members, voters, deadline) => result,
+            result = membership_change::change(&self.0.node, &self.0.server.tasks, seen, members, voters, deadline) => result,
             () = self.cut_off() => Err(ChangeError::Unknown("the leader lost its quorum during the change".into())),
         }
     }
@@ -262,15 +250,15 @@ impl RaftNode {
     pub async fn fresh_index(&self, deadline: Instant) -> Result<u64, ChangeError> {
         tokio::select! {
             biased;
-            result = membership_change::fresh_index(&self.0.raft, deadline) => result,
+            result = membership_change::fresh_index(&self.0.node.raft, deadline) => result,
             () = self.cut_off() => Err(ChangeError::NotLeader),
         }
     }
 
     /// Stops this node from starting elections.
     pub fn stop_campaigning(&self) {
-        self.0.may_campaign.store(false, Ordering::Relaxed);
-        self.0.raft.runtime_config().elect(false);
+        self.0.node.may_campaign.store(false, Ordering::Relaxed);
+        self.0.node.raft.runtime_config().elect(false);
     }
 
     /// Waits until this node has finished all commands that other members have forwarded to it.
@@ -281,50 +269,50 @@ impl RaftNode {
     /// Raft's state at this moment.
     #[must_use]
     pub fn status(&self) -> RaftStatus {
-        RaftStatus { metrics: self.0.raft.metrics().borrow_watched().clone() }
+        RaftStatus { metrics: self.0.node.raft.metrics().borrow_watched().clone() }
     }
 
     /// The last entry that this member has, in its log or in its state.
     pub(crate) fn last_entry(&self) -> Option<LogPosition> {
-        self.0.log.last().max(self.applied().borrow().position)
+        self.0.node.last_log_id().map(LogPosition::from)
     }
 
     /// Bytes of the Raft log on disk.
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
-        self.0.log.size_on_disk()
+        self.0.node.log.size_on_disk()
     }
 
     /// The number of the log's fsyncs since startup, and their total duration.
     #[must_use]
     pub fn fsync_totals(&self) -> (u64, Duration) {
-        self.0.log.syncs()
+        self.0.node.log.syncs()
     }
 
     /// How long the oldest flush of the log has waited. Call it once per `interval`.
     pub(crate) fn flush_wait(&self, interval: Duration) -> Duration {
-        self.0.log.progress().flush_wait(interval)
+        self.0.node.log.progress().flush_wait(interval)
     }
 
     /// The free disk space of this node, and what it reserves.
     pub(crate) fn disk(&self) -> &DiskGauge {
-        &self.0.state.snapshots.disk
+        &self.0.node.state.snapshots.disk
     }
 
     /// Bytes of the entries appended to the log since startup.
     pub(crate) fn appended_bytes(&self) -> u64 {
-        self.0.log.metrics().appended_bytes.get()
+        self.0.node.log.metrics().appended_bytes.get()
     }
 
     /// [`Self::appended_bytes`], and the bytes that `apply` has copied from the state.
     pub(crate) fn added_bytes(&self) -> u64 {
-        self.appended_bytes() + self.0.state.copied_bytes()
+        self.appended_bytes() + self.0.node.state.copied_bytes()
     }
 
     /// Bytes of the snapshot files on disk.
     #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
-        self.0.state.snapshots.size_on_disk()
+        self.0.node.state.snapshots.size_on_disk()
     }
 
     /// A snapshot that holds at least everything applied before the call.
@@ -332,7 +320,7 @@ impl RaftNode {
     /// # Errors
     /// The snapshot was not built by `deadline`, or this node is stopping.
     pub async fn snapshot(&self, deadline: Instant) -> Result<SnapshotHandle, BarrierError> {
-        let wanted = self.0.state.applied().borrow().position;
+        let wanted = self.0.node.state.applied().borrow().position;
         self.snapshot_of(wanted, deadline).await
     }
 
@@ -342,14 +330,14 @@ impl RaftNode {
         deadline: Instant,
     ) -> Option<Result<SnapshotHandle, BarrierError>> {
         // A failed build ends the process, whose open files may be all that is left of a deleted directory.
-        let dir = self.0.state.snapshots.dir().to_owned();
+        let dir = self.0.node.state.snapshots.dir().to_owned();
         if matches!(crate::host::blocking(move || dir.try_exists()).await, Ok(Ok(false))) {
             return None;
         }
         tokio::select! {
             biased;
             built = self.snapshot(deadline) => Some(built),
-            () = self.0.state.snapshots.progress.stuck() => None,
+            () = self.0.node.state.snapshots.progress.stuck() => None,
         }
     }
 
@@ -360,17 +348,17 @@ impl RaftNode {
         deadline: Instant,
     ) -> Result<SnapshotHandle, BarrierError> {
         let covers = |file: &SnapshotHandle| file.meta().position >= wanted;
-        let mut metrics = self.0.raft.metrics();
+        let mut metrics = self.0.node.raft.metrics();
         let mut asked_at: Option<Instant> = None;
         loop {
             metrics.borrow_and_update();
-            if let Some(newest) = self.0.state.snapshots.newest().filter(covers) {
+            if let Some(newest) = self.0.node.state.snapshots.newest().filter(covers) {
                 return Ok(newest);
             }
             // Trigger repeatedly: a trigger is ignored while a snapshot is being built, and that snapshot may be too
             // old. But not on every metrics update, because each trigger causes one.
             if asked_at.is_none_or(|asked| asked + SNAPSHOT_POLL <= clock::now()) {
-                self.0.raft.trigger().snapshot().await.map_err(|_| BarrierError::Stopping)?;
+                self.0.node.raft.trigger().snapshot().await.map_err(|_| BarrierError::Stopping)?;
                 asked_at = Some(clock::now());
             }
             match tokio::time::timeout_at(deadline.min(clock::now() + SNAPSHOT_POLL), metrics.changed()).await {
@@ -389,28 +377,28 @@ impl RaftNode {
 
     /// Stops Raft and all its tasks. Acknowledged writes are already on disk.
     pub async fn stop(&self) {
-        self.0.shutdown.cancel();
-        self.0.state.integrity.corrupt_values().stop();
-        if let Err(error) = self.0.raft.shutdown().await {
+        self.0.server.shutdown.cancel();
+        self.0.node.state.integrity.corrupt_values().stop();
+        if let Err(error) = self.0.node.raft.shutdown().await {
             tracing::warn!(%error, "raft did not stop cleanly");
         }
-        self.0.tasks.wait().await;
+        self.0.server.tasks.wait().await;
         // Only the committed mark can still be unsynced. Without it, the next start replays fewer entries on its own.
-        if let Err(error) = self.0.log.sync().await {
+        if let Err(error) = self.0.node.log.sync().await {
             tracing::warn!(%error, "can't sync the log during shutdown");
         }
     }
 
     /// The log store.
     #[cfg(test)]
-    pub(super) fn log(&self) -> &LogStore {
-        &self.0.log
+    pub(super) fn log(&self) -> &super::LogStore {
+        &self.0.node.log
     }
 
     /// This node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.0.me
+        self.0.node.peers.me
     }
 }
 

@@ -16,7 +16,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/listener/ accept connection/tracked http2",
     "src/migrate/cluster/ snapshot users",
     "src/raft/log_store/ codec flush journal memory metrics origins wal",
-    "src/raft/read/ barrier confirmation lease",
     "src/raft/replication/ network pipeline snapshot_transfer/sender",
     "src/state/ disk/compaction/progress mvcc/store",
     "src/state/snapshot/ draft reader writer",

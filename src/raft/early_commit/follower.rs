@@ -68,9 +68,9 @@ impl EarlyCommit {
         // After an admin command is acknowledged, the leader's own state is expected to show it.
         let are_txns = || commands.iter().all(|command| command.operation.txn().is_some());
         // Reads at the leader wait for the entry's commit, which may need this disk.
-        let can_flush = || self.0.contacts.own_disk() != DiskHealth::Stalled && !self.0.leadership.rejects_data();
-        (self.0.contacts.distances().leader >= RTT_MIN && can_flush() && are_txns())
-            .then(|| self.0.state.outcomes.ticket(commands.len()))
+        let can_flush = || self.0.node.peers.contacts.own_disk() != DiskHealth::Stalled && !self.0.node.rejects_data();
+        (self.0.node.peers.contacts.distances().leader >= RTT_MIN && can_flush() && are_txns())
+            .then(|| self.0.node.state.outcomes.ticket(commands.len()))
     }
 
     /// The outcomes of a ticket's commands, once they are applied here. Never returns if that can't be relied on.
@@ -78,7 +78,7 @@ impl EarlyCommit {
         if let Some(ticket) = ticket
             && let Some(early) = ticket.outcomes().await
         {
-            let condition = self.0.state.integrity.condition();
+            let condition = self.0.node.state.integrity.condition();
             if !condition.is_out_of_service() && !condition.is_disputed() {
                 self.0.commands.inc_by(early.outcomes.len() as u64);
                 return early;
@@ -89,31 +89,31 @@ impl EarlyCommit {
 
     /// Handles a flush notice from another member.
     pub(in crate::raft) fn receive(&self, from: NodeId, notice: FlushNotice, readers: Vec<NodeId>) {
-        if self.0.leadership.membership().membership().get_node(&from).is_none() {
+        if self.0.node.leadership.membership().membership().get_node(&from).is_none() {
             return;
         }
         // Record the placements before the flush, which may commit the entry. Applying it must find them.
         for placement in notice.placements.iter().filter(|placement| placement.entry.leader_id.node_id == from) {
-            self.0.state.outcomes.place(placement);
+            self.0.node.state.outcomes.place(placement);
         }
         self.0.received.send_modify(|received| received.add_notice(from, &notice, readers));
     }
 
     /// As a reader, notifies all followers of each flush, without waiting for the leader's notice.
     pub(super) async fn announce_as_reader(&self) {
-        self.0.local.enabled().await;
-        let mut progress = self.0.raft.watch_log_progress();
+        self.0.node.local.enabled().await;
+        let mut progress = self.0.node.raft.watch_log_progress();
         while progress.changed().await.is_ok() {
-            if self.0.contacts.distances().farthest < RTT_MIN {
+            if self.0.node.peers.contacts.distances().farthest < RTT_MIN {
                 continue;
             }
-            let Some(point) = progress.get().filter(|point| Some(point.vote) == self.0.local.grantor()) else {
+            let Some(point) = progress.get().filter(|point| Some(point.vote) == self.0.node.local.grantor()) else {
                 continue;
             };
             let Some(flushed) = point.last_log_id else { continue };
             let leader = point.vote;
-            let membership = self.0.leadership.membership();
-            let excluded = [self.0.leadership.me(), leader.leader_id.node_id];
+            let membership = self.0.node.leadership.membership();
+            let excluded = [self.0.node.leadership.me(), leader.leader_id.node_id];
             let followers = data_members(&membership).filter(|(id, _)| !excluded.contains(id));
             let recipients = followers.map(|(id, member)| (*id, member.clone())).collect();
             self.0.notifier.announce(Announcement { leader, flushed, recipients, readers: Vec::new() });
@@ -123,7 +123,7 @@ impl EarlyCommit {
     /// Commits entries as notices arrive and this node's log is flushed.
     pub(super) async fn complete_quorums(&self) {
         let mut received = self.0.received.subscribe();
-        let mut progress = self.0.raft.watch_log_progress();
+        let mut progress = self.0.node.raft.watch_log_progress();
         let mut relayed = None;
         let mut committed = None;
         loop {
@@ -137,14 +137,15 @@ impl EarlyCommit {
                 && own.leader_id == leader.leader_id
                 && Some(own) > committed
             {
-                let membership = self.0.raft.with_raft_state(|state| state.membership_state.effective().clone());
+                let membership = self.0.node.raft.with_raft_state(|state| state.membership_state.effective().clone());
                 let Ok(membership) = membership.await else { return };
-                if relayed.replace(own) < Some(own) && self.0.local.grantor() != Some(leader) {
-                    let me = self.0.leadership.me();
-                    let recipients = relays::recipients(&self.0.contacts, &membership, me, leader.leader_id.node_id);
+                if relayed.replace(own) < Some(own) && self.0.node.local.grantor() != Some(leader) {
+                    let me = self.0.node.leadership.me();
+                    let recipients =
+                        relays::recipients(&self.0.node.peers.contacts, &membership, me, leader.leader_id.node_id);
                     self.0.notifier.announce(Announcement { leader, flushed: own, recipients, readers: Vec::new() });
                 }
-                notices.add(self.0.leadership.me(), leader, own);
+                notices.add(self.0.node.leadership.me(), leader, own);
                 let entry = notices.committed(own, &membership);
                 if entry > committed {
                     committed = entry;
@@ -154,7 +155,7 @@ impl EarlyCommit {
                         entries: vec![],
                         leader_commit: entry,
                     };
-                    if submit_append(&self.0.raft, commit).await.is_err() {
+                    if submit_append(&self.0.node.raft, commit).await.is_err() {
                         return;
                     }
                 }

@@ -50,9 +50,9 @@ impl Offers {
 impl EarlyCommit {
     /// Whether `follower` can learn of a quorum before this leader can, from members in its zone and in the leader's.
     pub(in crate::raft) fn can_complete_quorum(&self, follower: NodeId) -> bool {
-        let membership = self.0.leadership.membership();
+        let membership = self.0.node.leadership.membership();
         let zone = |id| membership.membership().get_node(&id).map(|member| &member.zone);
-        let zones = [zone(self.0.leadership.me()), zone(follower)];
+        let zones = [zone(self.0.node.leadership.me()), zone(follower)];
         let near = voters(&membership).into_iter().filter(|(_, member)| zones.contains(&Some(&member.zone)));
         let is_stable = !is_joint(&membership) && is_voter(&membership, follower);
         is_stable && is_quorum(&membership, &near.map(|(id, _)| id).collect())
@@ -60,7 +60,7 @@ impl EarlyCommit {
 
     /// Whether every entry gets a flush notice, because local reads wait for its commit.
     pub(in crate::raft) fn has_distant_readers(&self) -> bool {
-        self.0.notifier.longest_rtt(&self.0.grants.readers()) >= RTT_MIN
+        self.0.notifier.longest_rtt(&self.0.node.lease.grants.readers()) >= RTT_MIN
     }
 
     /// Offers an entry for early commit once it is appended. Never returns: drop it when the entry is committed.
@@ -69,7 +69,7 @@ impl EarlyCommit {
         if let Some(entry) = append.log_id().await {
             if forwarded.is_empty() {
                 // Reads at this leader wait from the notice on. The readers need it no sooner than each other's.
-                tokio::time::sleep(shared.notifier.longest_rtt(&shared.grants.readers()) / 2).await;
+                tokio::time::sleep(shared.notifier.longest_rtt(&shared.node.lease.grants.readers()) / 2).await;
             }
             for ForwardedCommands { origin, offset } in forwarded {
                 let times = StageTimes::default().with(Stage::Queue, origin.received_at.elapsed()).into();
@@ -78,7 +78,7 @@ impl EarlyCommit {
             shared.offers.newest.send_modify(|newest| *newest = (*newest).max(Some(entry)));
         }
         loop {
-            tokio::time::sleep(shared.contacts.commit_timeout()).await;
+            tokio::time::sleep(shared.node.peers.contacts.commit_timeout()).await;
             shared.offers.suspend();
         }
     }
@@ -87,7 +87,7 @@ impl EarlyCommit {
     pub(super) async fn announce_offers(&self) {
         let Self(shared) = self;
         let mut offers = shared.offers.newest.subscribe();
-        let mut progress = shared.raft.watch_log_progress();
+        let mut progress = shared.node.raft.watch_log_progress();
         let mut last = None;
         while let Ok(Some(entry)) = offers.wait_for(|newest| *newest > last).await {
             last = Some(entry);
@@ -99,9 +99,9 @@ impl EarlyCommit {
             // First, because a follower may acknowledge the entry as soon as the notice leaves.
             *shared.read_floor.lock() = Some(entry);
             // A later grant has an index at or after this entry.
-            let membership = shared.leadership.membership();
-            let readers = shared.grants.readers();
-            let others = data_members(&membership).filter(|(id, _)| **id != shared.leadership.me());
+            let membership = shared.node.leadership.membership();
+            let readers = shared.node.lease.grants.readers();
+            let others = data_members(&membership).filter(|(id, _)| **id != shared.node.leadership.me());
             let others = others.filter(|(id, _)| is_voter(&membership, **id) || readers.contains(id));
             let recipients = others.map(|(id, member)| (*id, member.clone())).collect();
             shared.notifier.announce(Announcement { leader: point.vote, flushed: entry, recipients, readers });

@@ -27,14 +27,8 @@ use prometheus_client::metrics::counter::Counter;
 use self::follower::ReceivedNotices;
 use self::leader::Offers;
 use self::notifier::Notifier;
-use super::config::Timers;
-use super::health::contacts::Contacts;
-use super::leadership::Leadership;
-use super::peer::peers::Peers;
-use super::read::grants::Grants;
-use super::read::local::LocalReads;
-use super::store::state_store::{StateAccess, StateStore};
-use super::types::{LogId, TypeConfig};
+use super::context::RaftContext;
+use super::types::LogId;
 use crate::latest_value;
 
 pub(super) use self::leader::{ForwardedCommands, Origin};
@@ -47,12 +41,7 @@ const RTT_MIN: Duration = Duration::from_micros(1_500);
 pub(super) struct EarlyCommit(Arc<EarlyCommitState>);
 
 struct EarlyCommitState {
-    raft: openraft::Raft<TypeConfig, StateStore>,
-    leadership: Leadership,
-    contacts: Contacts,
-    state: StateAccess,
-    grants: Grants,
-    local: LocalReads,
+    node: Arc<RaftContext>,
     offers: Offers,
     /// The last entry for which this node, as leader, has sent a notice.
     read_floor: Mutex<Option<LogId>>,
@@ -62,24 +51,10 @@ struct EarlyCommitState {
 }
 
 impl EarlyCommit {
-    pub(super) fn new(
-        raft: openraft::Raft<TypeConfig, StateStore>,
-        peers: Peers,
-        leadership: Leadership,
-        timers: Timers,
-        state: StateAccess,
-        (grants, local): (Grants, LocalReads),
-        commands: Counter,
-    ) -> Self {
-        let contacts = peers.contacts.clone();
-        let notifier = Notifier::new(peers, timers);
+    pub(super) fn new(node: Arc<RaftContext>, commands: Counter) -> Self {
+        let notifier = Notifier::new(node.peers.clone(), node.timers);
         Self(Arc::new(EarlyCommitState {
-            raft,
-            leadership,
-            contacts,
-            state,
-            grants,
-            local,
+            node,
             offers: Default::default(),
             read_floor: Default::default(),
             received: Default::default(),

@@ -13,14 +13,13 @@ use parking_lot::Mutex;
 use super::detector::FailureDetector;
 use crate::clock::{self, Instant};
 use crate::raft::peer::wire::VoteRequest;
-use crate::raft::store::state_store::StateStore;
+use crate::raft::store::state_store::Raft;
 use crate::raft::types::{TypeConfig, Vote};
 
 /// How long a voter withholds its vote after a lease promise. It is fixed by the peer protocol, so a restarted voter
 /// knows how long to wait.
 pub(in crate::raft) const PROMISE: Duration = Duration::from_millis(700);
 
-type Raft = openraft::Raft<TypeConfig, StateStore>;
 type VoteResult = Result<VoteResponse<TypeConfig>, Fatal<TypeConfig>>;
 
 /// Rejects vote requests while a promise binds this node. Clones share their state.

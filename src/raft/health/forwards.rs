@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::contacts::Contacts;
 use crate::clock;
+use crate::raft::context::RaftContext;
 use crate::raft::leadership::Leadership;
 use crate::types::NodeId;
 
@@ -17,12 +18,12 @@ const TIMEOUTS_WHILE_HEARD: u32 = 4;
 
 /// Returns once `leader` does not respond or is being replaced because it has failed, or once a network cut has
 /// stranded the request.
-pub(in crate::raft) async fn leader_unresponsive(contacts: &Contacts, leadership: &Leadership, leader: NodeId) {
+pub(in crate::raft) async fn leader_unresponsive(node: &RaftContext, leader: NodeId) {
     tokio::select! {
         biased;
-        () = leadership.detector().abandoned(leader) => {}
-        () = contacts.stranded(leader, clock::now()) => {}
-        () = silent(contacts, leadership, leader) => {}
+        () = node.leadership.detector().abandoned(leader) => {}
+        () = node.peers.contacts.stranded(leader, clock::now()) => {}
+        () = silent(&node.peers.contacts, &node.leadership, leader) => {}
     }
 }
 

@@ -5,6 +5,7 @@
 //! That needs neither its disk nor Raft's task, and it can be undone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -16,7 +17,7 @@ use super::report::{DiskHealth, HealthReport, has_successor, infer_reports};
 use super::serving::ServingWatch;
 use crate::raft::batching::ServingRuntime;
 use crate::raft::config::TICK;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::health::contacts::{Distances, OwnHealth};
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{data_members, is_quorum, voters, witness_of};
@@ -37,7 +38,7 @@ enum Impairment {
 }
 
 struct Monitor {
-    node: Failover,
+    node: Arc<RaftContext>,
     disk: DiskWatch,
     commits: CommitWatch,
     serving: ServingWatch,
@@ -51,7 +52,7 @@ struct Monitor {
     suspension: Suspension,
 }
 
-pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
+pub(in crate::raft) async fn run(node: Arc<RaftContext>, serving: ServingRuntime) {
     let mut monitor = Monitor {
         node,
         disk: Default::default(),
@@ -70,7 +71,7 @@ pub(in crate::raft) async fn run(node: Failover, serving: ServingRuntime) {
 
 impl Monitor {
     fn tick(&mut self) {
-        let Failover { peers, leadership, log, timers, .. } = &self.node;
+        let RaftContext { peers, leadership, log, timers, .. } = &*self.node;
         let contacts = peers.contacts.clone();
         let timers = *timers;
         let membership = leadership.membership();
@@ -85,7 +86,7 @@ impl Monitor {
         let report = HealthReport {
             vote: Some(leadership.vote().leader_id),
             disk: if disk == DiskHealth::Fast
-                && (leadership.rejects_data() || leadership.findings.forbids(Action::Campaign))
+                && (self.node.rejects_data() || leadership.findings.forbids(Action::Campaign))
             {
                 DiskHealth::Slow
             } else {
@@ -182,7 +183,7 @@ impl Monitor {
     }
 
     fn distances(&self, membership: &StoredMembership, reached: &BTreeSet<NodeId>) -> Distances {
-        let Failover { peers, leadership, lease, .. } = &self.node;
+        let RaftContext { peers, leadership, lease, .. } = &*self.node;
         let rtt = |id| peers.contacts.rtt(id).unwrap_or_default();
         let mut nearest: Vec<NodeId> = reached.iter().copied().collect();
         nearest.sort_by_key(|id| rtt(*id));

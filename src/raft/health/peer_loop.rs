@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use super::check_rounds::CheckRounds;
 use super::probes::{LeaderCondition, Probes};
 use super::watch::HealthWatch;
 use crate::clock::{self, Instant};
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::membership::quorum::{data_members, is_voter};
 use crate::raft::types::Vote;
@@ -27,13 +28,13 @@ const WARM_INTERVAL: Duration = Duration::from_secs(20);
 const RESPONSES_PER_SILENCE: u32 = 3;
 
 /// Runs the loops of the current members, and the watch that decides from their results.
-pub(in crate::raft) async fn run(node: Failover) {
+pub(in crate::raft) async fn run(node: Arc<RaftContext>) {
     let watch = HealthWatch::new(&node);
     join(watch.run(), run_loops(&node, &watch)).await;
 }
 
 /// A change of one member restarts only its loop, because the others' connections may be impossible to open again.
-async fn run_loops(node: &Failover, watch: &HealthWatch<'_>) {
+async fn run_loops(node: &RaftContext, watch: &HealthWatch<'_>) {
     let checks = &CheckRounds::new(node.peers.contacts.clone());
     let mut changes = node.leadership.subscribe();
     let mut loops: BTreeMap<NodeId, (Member, BoxFuture<'_, ()>)> = BTreeMap::new();
@@ -90,7 +91,7 @@ enum Outcome {
 }
 
 struct PeerLoop<'a> {
-    node: &'a Failover,
+    node: &'a RaftContext,
     watch: &'a HealthWatch<'a>,
     checks: &'a CheckRounds,
     probes: Probes<'a>,
@@ -105,7 +106,7 @@ struct PeerLoop<'a> {
 }
 
 impl<'a> PeerLoop<'a> {
-    fn new(node: &'a Failover, watch: &'a HealthWatch<'a>, checks: &'a CheckRounds, probes: Probes<'a>) -> Self {
+    fn new(node: &'a RaftContext, watch: &'a HealthWatch<'a>, checks: &'a CheckRounds, probes: Probes<'a>) -> Self {
         Self {
             node,
             watch,
@@ -189,7 +190,7 @@ impl<'a> PeerLoop<'a> {
 
     /// Suspects a leader that has failed or can't reach its followers, and calls it again.
     fn judge_leader(&mut self, condition: LeaderCondition) {
-        let Failover { leadership, timers, .. } = self.node;
+        let RaftContext { leadership, timers, .. } = self.node;
         let detector = leadership.detector();
         let is_unreachable = matches!(condition, LeaderCondition::Failed | LeaderCondition::Silent);
         leadership.set_leader_unreachable(is_unreachable);

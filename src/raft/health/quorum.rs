@@ -9,14 +9,16 @@
 //! Waiting requests are then rejected at once instead of at their deadlines.
 //!
 //! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a
-//! new term. With pre-vote, a term starts only in a connected majority, so an election in progress does not count.
+//! new term. With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member
+//! that is cut off lets no request wait, so that its clients try another member. A member whose disk is too full for
+//! the leader's entries is cut off too, because its watches would stop without an error.
 //!
 //! Time is counted in steps, so that a pause of this process does not count.
 
 use std::time::Duration;
 
+use crate::clock::Instant;
 use crate::raft::config::{SILENCE_STEPS, Timers};
-use crate::raft::leadership::Outage;
 
 /// Pings begin after this many steps without a quorum's response, which is more than two heartbeat intervals. They do
 /// not depend on Raft's task, so a leader whose heartbeats wait for an fsync does not fall silent.
@@ -25,6 +27,53 @@ const PING_STEPS: u32 = 6;
 /// The quorum counts as silent after this many steps. The followers thus learn of it from the leader before their own
 /// failure detection times out.
 const SILENT_STEPS: u32 = SILENCE_STEPS - 2;
+
+/// Why requests should not wait at this node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::raft) struct Outage {
+    /// This node leads, and has lost its quorum.
+    pub(in crate::raft) lost_quorum: bool,
+    /// This node is cut off.
+    pub(in crate::raft) cut_off: bool,
+}
+
+impl Outage {
+    pub(in crate::raft) fn is_active(self) -> bool {
+        self.lost_quorum || self.cut_off
+    }
+}
+
+/// What this node has noticed about the leader. `Leadership` holds it.
+#[derive(Debug, Default)]
+pub(in crate::raft) struct LeaderFacts {
+    /// When the leader last contacted this node; `None` if not since startup.
+    pub(in crate::raft) heard_at: Option<Instant>,
+    /// When this node last began a leadership transfer.
+    pub(in crate::raft) transfer_began_at: Option<Instant>,
+    /// Whether the leader responded to the last request for a read index, and no quorum confirmed it.
+    pub(in crate::raft) lacks_quorum: bool,
+    /// Whether this node's last probe of the leader got no response.
+    pub(in crate::raft) is_unreachable: bool,
+    /// The number of messages received from a leader that could serve this node.
+    pub(in crate::raft) quorate_contacts: u64,
+    /// The last result of [`QuorumState::step`], and the value of `quorate_contacts` that the step has seen.
+    pub(in crate::raft) last_check: (Outage, u64),
+}
+
+impl LeaderFacts {
+    /// `rejects_data` is whether this node's disk is too full for what the leader sends.
+    pub(in crate::raft) fn note_message(&mut self, at: Instant, rejects_data: bool) {
+        self.heard_at = Some(at);
+        // A message shows neither that the leader has a quorum, nor that the link works in both directions.
+        self.quorate_contacts += u64::from(!self.lacks_quorum && !self.is_unreachable && !rejects_data);
+    }
+
+    /// A message from a leader that could serve this node ends a cut at once, without waiting for the next step.
+    pub(in crate::raft) fn outage(&self) -> Outage {
+        let (found, contacts) = self.last_check;
+        Outage { cut_off: found.cut_off && self.quorate_contacts == contacts, ..found }
+    }
+}
 
 /// This node's role at one step.
 #[derive(Debug, Clone, Copy)]
@@ -148,5 +197,26 @@ mod tests {
         assert_eq!(thresholds(false, false, transferring), [Some(300), Some(600), None, None]);
         assert_eq!(thresholds(false, false, |_| Role::SoleVoter), [None; 4]);
         assert_eq!(thresholds(false, false, |_| Role::Follower), [None, None, None, Some(4_000)]);
+    }
+
+    #[test]
+    fn only_a_message_from_a_leader_that_could_serve_this_node_ends_a_cut() {
+        let cut = Outage { lost_quorum: true, cut_off: true };
+        for [lacks_quorum, is_unreachable, rejects_data] in
+            [[true, false, false], [false, true, false], [false, false, true]]
+        {
+            let mut facts =
+                LeaderFacts { lacks_quorum, is_unreachable, last_check: (cut, 0), ..LeaderFacts::default() };
+            facts.note_message(crate::clock::now(), rejects_data);
+            assert_eq!(facts.outage(), cut);
+            assert!(facts.heard_at.is_some());
+        }
+        let mut facts = LeaderFacts { last_check: (cut, 0), ..LeaderFacts::default() };
+        facts.note_message(crate::clock::now(), false);
+        assert_eq!(facts.outage(), Outage { cut_off: false, ..cut });
+        facts.last_check = (cut, 0);
+        assert!(!facts.outage().cut_off, "the check began before the message");
+        facts.last_check = (cut, 1);
+        assert_eq!(facts.outage(), cut);
     }
 }

@@ -14,7 +14,7 @@ use super::quorum::{QuorumFacts, QuorumState, Role};
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::config::SILENCE_STEPS;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{is_quorum, is_voter, witness_of};
 use crate::raft::peer::messages::LeadershipStatus;
@@ -28,7 +28,7 @@ const ABSENT_HEARTBEATS: u32 = 2;
 const TRANSFER_LEASES: u32 = 3;
 
 pub(super) struct HealthWatch<'a> {
-    node: &'a Failover,
+    node: &'a RaftContext,
     /// Waiters are woken only when pings become necessary.
     quorum: latest_value::Sender<WatchedQuorum>,
 }
@@ -56,12 +56,12 @@ struct LastStep {
 }
 
 impl<'a> HealthWatch<'a> {
-    pub(super) fn new(node: &'a Failover) -> Self {
+    pub(super) fn new(node: &'a RaftContext) -> Self {
         Self { node, quorum: latest_value::Sender::default() }
     }
 
     pub(super) async fn run(&self) {
-        let Failover { leadership, peers, timers, .. } = self.node;
+        let RaftContext { leadership, peers, timers, .. } = self.node;
         let mut changes = leadership.subscribe();
         let mut last = LastStep { leader: Some(leadership.vote()), ..LastStep::default() };
         loop {
@@ -100,7 +100,7 @@ impl<'a> HealthWatch<'a> {
     }
 
     fn check_quorum(&self, last: &mut LastStep, elapsed: Duration) {
-        let Failover { leadership, timers, .. } = self.node;
+        let RaftContext { leadership, timers, .. } = self.node;
         let contacts = leadership.quorate_contacts();
         let progress = Some((contacts, leadership.term()));
         let facts = QuorumFacts {
@@ -117,11 +117,11 @@ impl<'a> HealthWatch<'a> {
             }
             !needed_pings && quorum.state.needs_pings()
         });
-        leadership.publish(outage, contacts);
+        leadership.publish(outage, contacts, self.node.rejects_data());
     }
 
     fn role(&self, last: &mut LastStep) -> Role {
-        let Failover { raft, leadership, timers, .. } = self.node;
+        let RaftContext { raft, leadership, timers, .. } = self.node;
         let unacked_since = last.unacked_since.take();
         if leadership.leader() != Leader::Me {
             return Role::Follower;
@@ -152,7 +152,7 @@ impl<'a> HealthWatch<'a> {
 
     /// Ends openraft's backoff for each member that responds again.
     async fn end_backoffs(&self, last: &mut LastStep) {
-        let Failover { raft, peers, leadership, timers, .. } = self.node;
+        let RaftContext { raft, peers, leadership, timers, .. } = self.node;
         let is_absent = |id: &NodeId| !peers.contacts.has_responded_within(*id, timers.heartbeat * ABSENT_HEARTBEATS);
         let back: Vec<NodeId> = last.absent.iter().copied().filter(|id| !is_absent(id)).collect();
         last.absent = leadership.membership().membership().nodes().map(|(id, _)| *id).filter(is_absent).collect();
@@ -176,7 +176,7 @@ impl<'a> HealthWatch<'a> {
 
     /// Records a voter's response to a ping by the leader `vote`, and resumes the heartbeats once a quorum responds.
     pub(super) async fn note_ping(&self, vote: Vote, id: NodeId, response: Option<LeadershipStatus>) {
-        let Failover { peers, leadership, lease, .. } = self.node;
+        let RaftContext { peers, leadership, lease, .. } = self.node;
         self.quorum.send_if_modified(|quorum| {
             quorum.responders.remove(&id);
             let Some(status) = &response else { return false };

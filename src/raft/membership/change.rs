@@ -9,55 +9,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::Precondition;
-
 use tokio_util::task::TaskTracker;
 
 use super::quorum::{data_members, is_voter};
 use super::step::MembershipStep;
 use crate::clock::Instant;
 use crate::host::tasks::spawn_for_request;
-use crate::raft::read::grants::Grants;
-use crate::raft::store::state_store::StateStore;
-use crate::raft::types::{LogId, StoredMembership, TypeConfig};
+use crate::raft::context::RaftContext;
+use crate::raft::store::state_store::Raft;
+use crate::raft::types::{LogId, TypeConfig};
 use crate::types::{FormerMember, LogPosition, Member, NodeId};
-
-/// The membership at one moment: all members, and which of them vote.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Roster {
-    /// The log entry that set it; `None` before the first.
-    pub position: Option<LogPosition>,
-    /// Whether that entry is known to be committed.
-    pub committed: bool,
-    /// All members, voters and learners. A witness is no member: it is only among the voters.
-    pub members: BTreeMap<NodeId, Member>,
-    /// The voters; in a joint membership, those of the new configuration.
-    pub voters: BTreeSet<NodeId>,
-    /// In a joint membership, the voters of the old configuration. A majority of them is still required.
-    pub leaving_voters: Option<BTreeSet<NodeId>>,
-}
-
-impl Roster {
-    pub(in crate::raft) fn of(effective: &StoredMembership, committed: &StoredMembership) -> Self {
-        let membership = effective.membership();
-        let mut configs = membership.get_joint_config().iter().rev().cloned();
-        Self {
-            position: effective.log_id().map(Into::into),
-            committed: effective.log_id() == committed.log_id(),
-            members: data_members(effective).map(|(id, member)| (*id, member.clone())).collect(),
-            voters: configs.next().unwrap_or_default(),
-            leaving_voters: configs.next(),
-        }
-    }
-
-    /// Whether no membership change is in progress: this membership is committed and not joint.
-    #[must_use]
-    pub fn is_settled(&self) -> bool {
-        self.committed && self.leaving_voters.is_none()
-    }
-}
 
 /// Why a membership change failed, or has an unknown outcome.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -81,15 +44,14 @@ type WriteFailure = RaftError<TypeConfig, ClientWriteError<TypeConfig>>;
 /// Changes the membership, if it is still the one set at `seen`. Waits for the commit until `deadline`, and
 /// returns its position.
 pub(in crate::raft) async fn change(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
+    node: &RaftContext,
     tasks: &TaskTracker,
-    grants: &Grants,
     seen: Option<LogPosition>,
     mut members: BTreeMap<NodeId, Member>,
     voters: BTreeSet<NodeId>,
     deadline: Instant,
 ) -> Result<Option<LogPosition>, ChangeError> {
-    let current = raft.server_metrics().borrow_watched().membership_config.clone();
+    let current = node.leadership.membership();
     FormerMember::carry_over(data_members(&current).map(|(_, member)| member), &mut members);
     let mut goal = (members.clone(), voters.clone());
     goal.0.retain(|_, member| !member.is_witness());
@@ -100,8 +62,8 @@ pub(in crate::raft) async fn change(
     let after = |last_membership_log_id| [Precondition::LastMembershipLogId { last_membership_log_id }];
     let begun = || ChangeError::Unknown("the change was started, and the next leader continues it".into());
     // In a separate task, because cancelling it between two steps would leave a joint membership.
-    let changing = raft.clone();
-    let grants = grants.clone();
+    let changing = node.raft.clone();
+    let grants = node.lease.grants.clone();
     let steps = spawn_for_request(tasks, async move {
         // Grants rest on the promises of the present voters.
         let _pause = grants.pause().await;
@@ -117,7 +79,7 @@ pub(in crate::raft) async fn change(
         Ok(Ok(Ok(entry))) => Ok(Some(entry.into())),
         Ok(Ok(Err(error))) => {
             // A step that has failed may be in the log nevertheless.
-            let now = roster(raft);
+            let now = node.leadership.roster();
             Err(if now.position != seen && (now.members, now.voters) == goal { begun() } else { error })
         }
         Ok(Err(_)) => Err(ChangeError::Unknown("this node stopped during the change".into())),
@@ -125,18 +87,8 @@ pub(in crate::raft) async fn change(
     }
 }
 
-/// The newest membership in this node's log, committed or not.
-fn roster(raft: &openraft::Raft<TypeConfig, StateStore>) -> Roster {
-    let metrics = raft.server_metrics();
-    let metrics = metrics.borrow_watched();
-    Roster::of(&metrics.membership_config, &metrics.committed_membership_config)
-}
-
 /// Writes an empty entry and returns its index once it is committed. No other caller ever gets that number.
-pub(in crate::raft) async fn fresh_index(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-    deadline: Instant,
-) -> Result<u64, ChangeError> {
+pub(in crate::raft) async fn fresh_index(raft: &Raft, deadline: Instant) -> Result<u64, ChangeError> {
     match tokio::time::timeout_at(deadline, raft.write_blank()).await {
         Ok(Ok(written)) => Ok(written.log_id.index),
         Ok(Err(error)) => Err(match to_change_error(error) {

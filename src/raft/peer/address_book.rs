@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::RwLock;
-use tokio_util::sync::CancellationToken;
 
 use crate::raft::leadership::Leadership;
 use crate::transport::Transport;
@@ -113,13 +112,8 @@ impl AddressBook {
         known.chain(found).collect()
     }
 
-    /// Updates the book and the transport's expected names whenever the membership changes, until `shutdown`.
-    pub(in crate::raft) async fn follow(
-        self,
-        leadership: Leadership,
-        transport: Arc<dyn Transport>,
-        shutdown: CancellationToken,
-    ) {
+    /// Updates the book and the transport's expected names whenever the membership changes.
+    pub(in crate::raft) async fn follow(self, leadership: Leadership, transport: Arc<dyn Transport>) {
         let mut changes = leadership.subscribe();
         loop {
             let roster = leadership.roster();
@@ -131,9 +125,7 @@ impl AddressBook {
             if self.set(members.map(location).collect()) {
                 transport.expect(self.expected());
             }
-            if shutdown.run_until_cancelled(changes.changed()).await.is_none() {
-                return;
-            }
+            changes.changed().await;
         }
     }
 

@@ -24,21 +24,19 @@ use super::rejections::Rejections;
 use super::wire::AppendResponse;
 use crate::clock;
 use crate::codec::shared;
+use crate::raft::context::RaftContext;
 use crate::raft::early_commit::Origin;
-use crate::raft::election::votes::VoteGate;
-use crate::raft::leadership::{Leader, Leadership};
-use crate::raft::log_store::LogStore;
+use crate::raft::leadership::Leader;
 use crate::raft::proposer::sizes::outcomes_that_fit;
 use crate::raft::proposer::{ProposeError, Proposer};
-use crate::raft::read::barrier::ReadIndexSource;
+use crate::raft::read::ReadIndexSource;
 use crate::raft::replication::heartbeat;
 use crate::raft::replication::snapshot_transfer::Receiver;
-use crate::raft::store::state_store::{StateAccess, StateStore};
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerCaller, PeerHandler};
-use crate::types::{ClusterId, NodeId};
+use crate::types::NodeId;
 
 /// The upper limit for the timeout that a caller requests.
 const CALL_TIMEOUT_MAX: Duration = Duration::from_mins(2);
@@ -48,22 +46,16 @@ const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
 /// The peer RPC handler of one node.
 pub(in crate::raft) struct PeerServer {
-    pub(in crate::raft) cluster: ClusterId,
-    pub(in crate::raft) me: NodeId,
-    pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
+    pub(in crate::raft) node: Arc<RaftContext>,
     pub(in crate::raft) proposer: Proposer,
     pub(in crate::raft) read_index: ReadIndexSource,
-    pub(in crate::raft) state: StateAccess,
-    pub(in crate::raft) log: LogStore,
     pub(in crate::raft) receiver: Arc<Mutex<Receiver>>,
     /// Tracks snapshot installations, so that shutdown waits for them.
     pub(in crate::raft) tasks: TaskTracker,
     pub(in crate::raft) shutdown: CancellationToken,
-    pub(in crate::raft) leadership: Leadership,
     /// Holds a token for each call with forwarded commands.
     pub(in crate::raft) forwarded: TaskTracker,
     pub(in crate::raft) refusals: Arc<Rejections>,
-    pub(in crate::raft) votes: VoteGate,
     pub(in crate::raft) decompressor: MessageDecompressor,
     /// The number of accepted appends that have reached this node's last applied entry.
     pub(in crate::raft) log_matches: AtomicU64,
@@ -86,7 +78,9 @@ impl PeerServer {
         let answer = async {
             // The request holds its share of the memory limit until it is answered.
             let request = self.decompressor.decompress(request).await.map_err(io::Error::other)?;
-            let decoded = shared::from(&request.message, || decode_request(&request.message, self.cluster, self.me));
+            let decoded = shared::from(&request.message, || {
+                decode_request(&request.message, self.node.peers.cluster, self.node.peers.me)
+            });
             let decoded = decoded.inspect_err(|error| {
                 if let MessageError::OtherCluster { found, .. } = error {
                     self.refusals.note_foreign_cluster(*found, error);
@@ -110,9 +104,9 @@ impl PeerServer {
                         | Request::Health { .. }
                         | Request::LeasePromise { .. }
                 );
-                let silence = self.read_index.timers.leader_silence();
-                let may_be_new = allows_new_sender && self.leadership.leader_heard(silence) == Leader::None;
-                self.read_index.peers.book.identity_mismatch(envelope.from, &caller, may_be_new)
+                let silence = self.node.timers.leader_silence();
+                let may_be_new = allows_new_sender && self.node.leadership.leader_heard(silence) == Leader::None;
+                self.node.peers.book.identity_mismatch(envelope.from, &caller, may_be_new)
             });
             if let Some(identity_mismatch) = identity_mismatch {
                 tracing::debug!(identity_mismatch, "rejected a message");
@@ -148,16 +142,16 @@ impl PeerServer {
     ) -> io::Result<AppendResponse> {
         self.check_disk_space(&rpc).await?;
         let result = if channel == Channel::Heartbeat && rpc.entries.is_empty() {
-            heartbeat::respond(&self.raft, rpc).await
+            heartbeat::respond(&self.node.raft, rpc).await
         } else {
-            self.raft.append_entries(rpc).await
+            self.node.raft.append_entries(rpc).await
         };
         let result = result.map_err(io::Error::other)?;
         *hint = self.hint_for(&result);
         let response = AppendResponse::from(result.inspect(|last| self.note_match(*last)));
         // A deposed leader gets `HigherVote`, and its append does not count as contact with the leader.
         if !matches!(response, AppendResponse::HigherVote(_)) {
-            self.leadership.heard();
+            self.node.heard_leader();
         }
         Ok(response)
     }
@@ -170,18 +164,24 @@ impl PeerServer {
         request: Request,
         hint: &mut Option<Vec<LogId>>,
     ) -> io::Result<Response> {
-        let detector = self.leadership.detector();
-        let witness = &self.read_index.peers.witness;
+        let detector = self.node.leadership.detector();
+        let witness = &self.node.peers.witness;
         Ok(match request {
             Request::Append(rpc) => Response::Append(self.append(channel, rpc, hint).await?),
-            Request::Vote(rpc) | Request::PreVote(rpc) if witness.bars_vote(&rpc, &self.leadership.membership()) => {
-                Response::Vote(VoteResponse { vote: self.leadership.vote(), vote_granted: false, last_log_id: None })
+            Request::Vote(rpc) | Request::PreVote(rpc)
+                if witness.bars_vote(&rpc, &self.node.leadership.membership()) =>
+            {
+                Response::Vote(VoteResponse {
+                    vote: self.node.leadership.vote(),
+                    vote_granted: false,
+                    last_log_id: None,
+                })
             }
-            Request::Vote(rpc) => {
-                Response::Vote(Box::pin(self.votes.vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?)
-            }
+            Request::Vote(rpc) => Response::Vote(
+                Box::pin(self.node.votes.vote(&self.node.raft, detector, rpc)).await.map_err(io::Error::other)?,
+            ),
             Request::PreVote(rpc) => Response::Vote(
-                Box::pin(self.votes.pre_vote(&self.raft, detector, rpc)).await.map_err(io::Error::other)?,
+                Box::pin(self.node.votes.pre_vote(&self.node.raft, detector, rpc)).await.map_err(io::Error::other)?,
             ),
             Request::TransferLeader { from, to, last_log_id } => {
                 self.accept_transfer(TransferLeaderRequest::new(from, to, last_log_id)).await?
@@ -193,20 +193,20 @@ impl PeerServer {
             Request::ReadIndex { timeout_ms } => {
                 let timeout = Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
                 let index = Box::pin(self.read_index.as_leader(timeout)).await;
-                Response::ReadIndex(index.inspect(|index| self.read_index.peers.notices.awaited(index.get())))
+                Response::ReadIndex(index.inspect(|index| self.node.peers.notices.awaited(index.get())))
             }
             Request::LeadershipStatus => {
                 let (status, _) = self.read_index.leadership_status().await.map_err(io::Error::other)?;
-                self.read_index.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
+                self.node.peers.notices.awaited(status.committed.map_or(0, |committed| committed.index));
                 self.report(status)
             }
             Request::WatchLeader { hold_ms } => Box::pin(self.status_after(from, hold_ms)).await,
             Request::Health { yielding } => self.health(from, yielding),
             Request::LeasePromise { leader } => {
                 let is_from_leader = leader.leader_id.node_id == from;
-                Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(&self.votes, leader)).await)
+                Response::LeasePromise(is_from_leader && Box::pin(self.read_index.promise(leader)).await)
             }
-            Request::ReadGrant => Response::ReadGrant(Box::pin(self.read_index.grant(from, &self.state)).await),
+            Request::ReadGrant => Response::ReadGrant(Box::pin(self.read_index.grant(from)).await),
             Request::CheckWitness(location) => Response::CheckWitness(Box::pin(witness.check(location)).await),
             Request::WitnessReport(id) => Response::WitnessReport(witness.report(id)),
             Request::WitnessHighest(id) => Response::WitnessHighest(witness.highest(id)),
@@ -225,7 +225,7 @@ impl PeerServer {
     }
 
     async fn accept_transfer(&self, request: TransferLeaderRequest<TypeConfig>) -> io::Result<Response> {
-        let result = self.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
+        let result = self.node.raft.handle_transfer_leader(request).await.map_err(io::Error::other)?;
         Ok(Response::TransferLeader(result.map_err(|error| error.to_string())))
     }
 
@@ -235,10 +235,11 @@ impl PeerServer {
     }
 
     fn health(&self, from: NodeId, yielding: Option<Vote>) -> Response {
-        let contacts = &self.read_index.peers.contacts;
-        let detector = self.leadership.detector();
+        let contacts = &self.node.peers.contacts;
+        let detector = self.node.leadership.detector();
         contacts.note_call(from);
-        if let Some(leader) = yielding.filter(|vote| vote.leader_id.node_id == from && *vote == self.leadership.vote())
+        if let Some(leader) =
+            yielding.filter(|vote| vote.leader_id.node_id == from && *vote == self.node.leadership.vote())
         {
             contacts.note_yield(from);
             detector.suspect(leader, detector.contacts());
@@ -247,22 +248,22 @@ impl PeerServer {
     }
 
     async fn status_after(&self, from: NodeId, hold_ms: u64) -> Response {
-        self.read_index.peers.contacts.note_call(from);
+        self.node.peers.contacts.note_call(from);
         let hold = Duration::from_millis(hold_ms);
         if !hold.is_zero() {
-            let held = tokio::time::timeout(hold.min(CALL_TIMEOUT_MAX), self.read_index.peers.contacts.quorum_silent());
+            let held = tokio::time::timeout(hold.min(CALL_TIMEOUT_MAX), self.node.peers.contacts.quorum_silent());
             self.shutdown.run_until_cancelled(held).await;
         }
         // Use the published vote and role. Raft's own task waits for an fsync whenever the log starts a new file.
-        let vote = self.leadership.vote();
-        let leads = self.leadership.leader() == Leader::Me;
+        let vote = self.node.leadership.vote();
+        let leads = self.node.leadership.leader() == Leader::Me;
         self.report(LeadershipStatus { vote, leads, committed: None, membership: None })
     }
 
     /// The status for other members. See [`LeadershipStatus::leads`].
     fn report(&self, mut status: LeadershipStatus) -> Response {
-        status.vote.committed &= status.leads || status.vote.leader_id.node_id != self.me;
-        status.leads &= !self.read_index.peers.contacts.is_quorum_silent();
+        status.vote.committed &= status.leads || status.vote.leader_id.node_id != self.node.peers.me;
+        status.leads &= !self.node.peers.contacts.is_quorum_silent();
         Response::LeadershipStatus(status)
     }
 
@@ -273,7 +274,7 @@ impl PeerServer {
         origin: Option<Origin>,
     ) -> Result<Vec<Option<Outcome>>, ForwardRefusal> {
         let _in_progress = self.forwarded.token();
-        if self.state.integrity.is_out_of_service() {
+        if self.node.state.integrity.is_out_of_service() {
             // The outcomes would come from a state that can't be trusted. The sender retries with the next leader.
             return Err(ForwardRefusal::NotLeader(None));
         }
@@ -281,7 +282,7 @@ impl PeerServer {
             Batch::from(commands).commands().map_err(|error| ForwardRefusal::NotProposed(error.to_string()))?;
         let deadline = clock::now() + Duration::from_millis(timeout_ms).min(CALL_TIMEOUT_MAX);
         let outcomes = self.proposer.submit_from(origin, commands, false, deadline).await;
-        if outcomes.is_ok() && self.state.integrity.is_out_of_service() {
+        if outcomes.is_ok() && self.node.state.integrity.is_out_of_service() {
             return Err(ForwardRefusal::Unknown("the leader's replica was quarantined during the write".into()));
         }
         outcomes.map(|outcomes| outcomes_that_fit(outcomes, OUTCOMES_BYTES_MAX)).map_err(|error| match error {

@@ -18,24 +18,24 @@ use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
-#[cfg(test)]
-pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 use self::rounds::{ProposerLoop, Queue};
 use self::sender::RoundSender;
 use self::sizes::{payload_bytes, reply_weight};
 use super::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
 use super::early_commit::Origin;
 use super::leadership::{Leader, Leadership};
-use super::log_store::{LogProgress, LogStore};
+use super::log_store::LogProgress;
 use super::metrics::ProposerMetrics;
-use super::read::barrier::ReadIndexSource;
+use super::read::ReadIndexSource;
 use crate::clock::{self, Instant};
 use crate::state::Outcome;
 use crate::state::command::Command;
 use crate::telemetry::stages::{self, Stage, StageTimes};
 use crate::types::NodeId;
+
+#[cfg(test)]
+pub(super) use self::rounds::{OWN_FURTHER_MIN, OWN_ROUNDS_MAX};
 
 mod rounds;
 mod sender;
@@ -184,29 +184,18 @@ impl Proposer {
     /// A proposer and the loop that drives it. Measured round trips and flush times decide how often rounds start.
     pub(super) fn new(
         source: &ReadIndexSource,
-        log: &LogStore,
         metrics: ProposerMetrics,
         serving: ServingRuntime,
-        shutdown: CancellationToken,
     ) -> (Self, ProposerLoop) {
-        let ReadIndexSource { raft, peers, leadership, timers, early_commit, .. } = source.clone();
+        let ReadIndexSource { node, early_commit } = source.clone();
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
         let queued = Arc::new(AtomicUsize::new(0));
-        let timing = (timers, log.metrics().flush_time.clone());
-        let log = log.progress();
+        let leadership = node.leadership.clone();
+        let log = node.log.progress();
         let arrivals = Arrivals::new(serving.clone());
         let filler = BatchFiller::new(Arc::clone(&arrivals));
-        let sender = RoundSender {
-            raft,
-            peers,
-            leadership: leadership.clone(),
-            metrics: metrics.clone(),
-            log: log.clone(),
-            early_commit,
-            serving,
-        };
-        let queue_end = Queue::new(waiting, queued.clone());
-        let driver = ProposerLoop::new(sender, leadership.clone(), timing, queue_end, filler, shutdown);
+        let sender = RoundSender { node, metrics: metrics.clone(), log: log.clone(), early_commit, serving };
+        let driver = ProposerLoop::new(sender, Queue::new(waiting, queued.clone()), filler);
         (Self { queue, queued, arrivals, waiting_bytes: Arc::default(), leadership, log, metrics }, driver)
     }
 

@@ -17,16 +17,13 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::sender::{RoundSender, refuse, refuse_forwarded};
 use super::{ProposalGroup, ProposeError};
 use crate::clock::{self, Instant};
 use crate::raft::batching::BatchFiller;
-use crate::raft::config::Timers;
 use crate::raft::health::contacts::Distances;
-use crate::raft::leadership::{Leader, Leadership};
-use crate::raft::log_store::FlushTime;
+use crate::raft::leadership::Leader;
 use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
 use crate::transport::tcp::FORWARD_CONNECTIONS_MAX;
 use crate::transport::{BoxFuture, FRAME_BYTES_MAX};
@@ -271,62 +268,40 @@ impl Queue {
 /// The single task that starts rounds.
 pub(in crate::raft) struct ProposerLoop {
     sender: Arc<RoundSender>,
-    leadership: Leadership,
-    /// No command is forwarded to a leader that has been silent for longer, because the outcome would likely be
-    /// unknown.
-    silence: Duration,
     queue: Queue,
     in_flight: InFlight,
-    flush: FlushTime,
     filler: BatchFiller,
     /// No round starts before this time, unless the leadership changes.
     pause: Option<Instant>,
-    shutdown: CancellationToken,
 }
 
 impl ProposerLoop {
-    pub(super) fn new(
-        sender: RoundSender,
-        leadership: Leadership,
-        (timers, flush): (Timers, FlushTime),
-        queue: Queue,
-        filler: BatchFiller,
-        shutdown: CancellationToken,
-    ) -> Self {
-        let silence = timers.leader_silence();
-        let in_flight = InFlight::default();
-        Self { sender: Arc::new(sender), leadership, silence, queue, in_flight, flush, filler, pause: None, shutdown }
-    }
-
-    pub(in crate::raft) async fn run(mut self) {
-        let shutdown = self.shutdown.clone();
-        tokio::select! {
-            biased;
-            () = self.drive() => {}
-            () = shutdown.cancelled() => {}
-        }
+    pub(super) fn new(sender: RoundSender, queue: Queue, filler: BatchFiller) -> Self {
+        Self { sender: Arc::new(sender), queue, in_flight: InFlight::default(), filler, pause: None }
     }
 
     /// Returns once no more commands can be submitted.
-    async fn drive(&mut self) {
-        let mut changes = self.leadership.subscribe();
-        let mut outages = self.leadership.outages();
+    pub(in crate::raft) async fn run(mut self) {
+        let node = Arc::clone(&self.sender.node);
+        let mut changes = node.leadership.subscribe();
+        let mut outages = node.leadership.outages();
         loop {
             let outage = *outages.borrow_and_update();
             let is_rejecting = outage.is_active();
             if is_rejecting {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
-            let leader = self.leadership.leader_heard(self.silence);
+            // No command is forwarded to a leader that has long been silent, because the outcome would likely be unknown.
+            let leader = node.leadership.leader_heard(node.timers.leader_silence());
             // Switch to a new leader even before its first message arrives. That message does not wake this task, so
             // rounds that are stuck at the old leader would hold up all later commands.
             let destination = match &leader {
-                Leader::None => Destination::of(&self.leadership.leader()),
+                Leader::None => Destination::of(&node.leadership.leader()),
                 heard => Destination::of(heard),
             };
             destination.into_iter().for_each(|to| self.in_flight.set_destination(to));
-            self.in_flight.distances = self.sender.peers.contacts.distances();
-            self.in_flight.mean_flush = self.flush.get();
+            self.in_flight.distances = node.peers.contacts.distances();
+            self.in_flight.mean_flush = node.log.metrics().flush_time.get();
             let may_begin = self.pause.is_none() && self.in_flight.awaits_more();
             if may_begin {
                 self.queue.receive();
@@ -373,7 +348,7 @@ impl ProposerLoop {
         let size = groups.iter().map(|group| group.commands.len()).sum();
         match leader {
             // The entry would not be replicated, so the commands wait for the next leader.
-            Leader::Me if sender.peers.contacts.own_health().yielding.is_some() => {
+            Leader::Me if sender.node.peers.contacts.own_health().yielding.is_some() => {
                 self.try_again(refuse_forwarded(groups, None));
             }
             Leader::Me => self.in_flight.begin(size, sender.propose(groups)),

@@ -11,16 +11,14 @@ use openraft::error::{ClientWriteError, RaftError};
 use super::{ProposalGroup, ProposeError, RoundProgress};
 use crate::clock::{self, Instant};
 use crate::raft::batching::ServingRuntime;
+use crate::raft::context::RaftContext;
 use crate::raft::early_commit::outcomes::EarlyOutcomes;
 use crate::raft::early_commit::{EarlyCommit, ForwardedCommands};
 use crate::raft::health::forwards::leader_unresponsive;
-use crate::raft::leadership::Leadership;
 use crate::raft::log_store::LogProgress;
 use crate::raft::metrics::ProposerMetrics;
 use crate::raft::peer::messages::{ForwardRefusal, LeaderTimes, Request, Response};
-use crate::raft::peer::peers::{Peers, unexpected};
-use crate::raft::store::state_store::StateStore;
-use crate::raft::types::TypeConfig;
+use crate::raft::peer::peers::unexpected;
 use crate::state::command::Command;
 use crate::state::{Batch, Outcome};
 use crate::telemetry::stages::{Stage, StageTimes};
@@ -35,9 +33,7 @@ const RETURN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Sends one round.
 pub(super) struct RoundSender {
-    pub(super) raft: openraft::Raft<TypeConfig, StateStore>,
-    pub(super) peers: Peers,
-    pub(super) leadership: Leadership,
+    pub(super) node: Arc<RaftContext>,
     pub(super) metrics: ProposerMetrics,
     pub(super) log: Arc<LogProgress>,
     pub(super) early_commit: EarlyCommit,
@@ -48,7 +44,7 @@ impl RoundSender {
     /// Proposes the groups as one entry. Returns those that were certainly not proposed.
     pub(super) async fn propose(self: Arc<Self>, groups: Vec<ProposalGroup>) -> Vec<ProposalGroup> {
         let mut groups: Vec<ProposalGroup> = groups.into_iter().filter(|group| group.stage.propose()).collect();
-        let stamp = self.peers.clocks.stamp();
+        let stamp = self.node.peers.clocks.stamp();
         let mut commands = Vec::with_capacity(groups.len());
         let mut forwarded = Vec::new();
         groups.iter_mut().flat_map(|group| &mut group.commands).for_each(|command| command.proposed_at = stamp);
@@ -66,12 +62,12 @@ impl RoundSender {
         let append = is_offered.then(|| self.log.appends.watch(&batch));
         // Ends only if there is nothing to offer.
         let offer = async { self.early_commit.offer(append?, forwarded).await };
-        let write = tokio::time::timeout_at(deadline, self.raft.client_write(batch));
+        let write = tokio::time::timeout_at(deadline, self.node.raft.client_write(batch));
         let result = tokio::select! {
             biased;
             result = write => result,
             Some::<!>(never) = offer => never,
-            () = self.leadership.cut_off() => {
+            () = self.node.leadership.cut_off() => {
                 let reason = "the leader lost its quorum while the write was in flight";
                 return refuse(groups, |_| true, &ProposeError::Unknown(reason.into()));
             }
@@ -81,8 +77,7 @@ impl RoundSender {
         self.metrics.round_seconds.observe((ended - started).as_secs_f64());
         match result {
             Ok(response) if response.data.0.is_empty() => {
-                refuse(groups, |_| true, &ProposeError::Unknown("the leader's replica is corrupt".into()));
-                Vec::new()
+                refuse(groups, |_| true, &ProposeError::Unknown("the leader's replica is corrupt".into()))
             }
             Ok(response) => {
                 let times = self.log.stage_times(Some(response.log_id.index), started, ended);
@@ -92,10 +87,7 @@ impl RoundSender {
             }
             // Not appended: this node no longer leads, or has lost its quorum.
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => requeue(groups),
-            Err(error) => {
-                refuse(groups, |_| true, &ProposeError::Unknown(error.to_string()));
-                Vec::new()
-            }
+            Err(error) => refuse(groups, |_| true, &ProposeError::Unknown(error.to_string())),
         }
     }
 
@@ -122,8 +114,8 @@ impl RoundSender {
         let started = clock::now();
         self.metrics.commands_per_round.observe(commands.len() as f64);
         set_progress(&groups, RoundProgress::Forwarded(started));
-        let unresponsive = Box::pin(leader_unresponsive(&self.peers.contacts, &self.leadership, leader));
-        let mut call = pin!(self.peers.forward(leader, &member, &request, timeout, unresponsive));
+        let unresponsive = Box::pin(leader_unresponsive(&self.node, leader));
+        let mut call = pin!(self.node.peers.forward(leader, &member, &request, timeout, unresponsive));
         let result = tokio::select! {
             biased;
             early = self.early_commit.outcomes(ticket) => {
@@ -159,8 +151,7 @@ impl RoundSender {
             Err(error) if error.may_have_arrived() => error.to_string(),
             Err(_) => return requeue(groups),
         };
-        refuse(groups, |_| true, &ProposeError::Unknown(unknown));
-        Vec::new()
+        refuse(groups, |_| true, &ProposeError::Unknown(unknown))
     }
 }
 

@@ -7,7 +7,7 @@ use crate::types::LogPosition;
 impl RaftNode {
     /// Whether an entry after `applied` in this node's log enables authentication. It may or may not be committed.
     pub(crate) fn enables_auth_after(&self, applied: Option<LogPosition>) -> bool {
-        self.0.log.enables_auth_after(applied.map(|position| position.index))
+        self.0.node.log.enables_auth_after(applied.map(|position| position.index))
     }
 
     /// Whether authentication is enabled, or may be: by an entry that is not applied yet, or in a state that this node
@@ -21,6 +21,6 @@ impl RaftNode {
 
     /// Returns once all entries of this node's log, and its committed mark, are on disk.
     pub(crate) async fn sync_log(&self) -> Result<(), LogError> {
-        self.0.log.sync().await
+        self.0.node.log.sync().await
     }
 }

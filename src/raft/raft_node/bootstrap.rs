@@ -17,12 +17,12 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped.
     pub async fn is_initialized(&self) -> Result<bool, OpenError> {
-        self.0.raft.is_initialized().await.map_err(|error| OpenError::Raft(error.to_string()))
+        self.0.node.raft.is_initialized().await.map_err(|error| OpenError::Raft(error.to_string()))
     }
 
     /// Waits until [`Self::is_initialized`] holds, or Raft has stopped.
     pub async fn wait_initialized(&self) {
-        let mut metrics = self.0.raft.metrics();
+        let mut metrics = self.0.node.raft.metrics();
         // Applies openraft's own condition to the metrics. Calling openraft would publish new metrics, and cause a busy
         // loop.
         let has_state = |metrics: &RaftMetrics<TypeConfig>| {
@@ -37,7 +37,7 @@ impl RaftNode {
     /// # Errors
     /// Raft has stopped, or this node is not among the members.
     pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), OpenError> {
-        match self.0.raft.initialize(members).await {
+        match self.0.node.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(OpenError::Raft(error.to_string())),
         }
@@ -45,7 +45,7 @@ impl RaftNode {
 
     /// Waits until this node has an entry, or Raft has stopped. Until then, `on_term` gets the term of its vote.
     pub(crate) async fn wait_for_entry(&self, on_term: impl Fn(Term)) {
-        let mut metrics = self.0.raft.metrics();
+        let mut metrics = self.0.node.raft.metrics();
         let is_done = |metrics: &RaftMetrics<TypeConfig>| {
             on_term(metrics.vote.leader_id.term);
             metrics.last_log_index.is_some() || metrics.running_state.is_err()
@@ -76,7 +76,7 @@ impl RaftNode {
             entries: vec![Entry { log_id, payload: Payload::Membership(membership) }],
             leader_commit: None,
         };
-        let raft = &self.0.raft;
+        let raft = &self.0.node.raft;
         raft.append_entries(append).await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
         raft.trigger().elect(false).await.map_err(|error| failed(&error))
     }

@@ -49,18 +49,18 @@ impl RaftNode {
         upto: LogIndex,
         bytes_max: u64,
     ) -> Result<Vec<LogEntry>, CommittedError> {
-        let Some(applied) = self.0.state.applied().borrow().position else { return Ok(Vec::new()) };
+        let Some(applied) = self.0.node.state.applied().borrow().position else { return Ok(Vec::new()) };
         let from = after.map_or(LogIndex::ZERO, |after| after.index.next());
         let end = applied.index.min(upto).next();
         if from >= end {
             return Ok(Vec::new());
         }
         if let Some(after) = after {
-            check_follows(&self.0.log, after).await?;
+            check_follows(&self.0.node.log, after).await?;
         }
-        let entries = self.0.log.read(from, end, bytes_max).await;
+        let entries = self.0.node.log.read(from, end, bytes_max).await;
         // The entries may have been purged during the read.
-        if let Some(purged) = self.0.log.purged().filter(|purged| purged.index >= from) {
+        if let Some(purged) = self.0.node.log.purged().filter(|purged| purged.index >= from) {
             return Err(CommittedError::Gone { purged });
         }
         let entries = entries?;
@@ -79,26 +79,26 @@ impl RaftNode {
     /// The last entry that was removed from the log.
     #[must_use]
     pub fn log_starts_after(&self) -> Option<LogPosition> {
-        self.0.log.purged()
+        self.0.node.log.purged()
     }
 
     /// The log files that the next start needs.
     pub(crate) fn log_files(&self) -> Vec<std::path::PathBuf> {
-        self.0.log.needed_files()
+        self.0.node.log.needed_files()
     }
 
     /// Bytes of the entries appended to the log since startup.
     #[must_use]
     pub fn log_written_bytes(&self) -> u64 {
-        self.0.log.metrics().appended_bytes.get()
+        self.0.node.log.metrics().appended_bytes.get()
     }
 
     /// Retains the log after this index for the archive, up to a limit; `None` if nothing is to be archived. Until the
     /// first call, all entries are retained up to that limit.
     pub fn retain_log_after(&self, archived: Option<LogIndex>) {
         // The backup targets are in the state.
-        if !self.0.state.integrity.is_unloaded() {
-            self.0.log.retain_after(archived.map(LogIndex::get));
+        if !self.0.node.state.integrity.is_unloaded() {
+            self.0.node.log.retain_after(archived.map(LogIndex::get));
         }
     }
 }

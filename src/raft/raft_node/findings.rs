@@ -9,7 +9,7 @@ use crate::types::{LogPosition, NodeId};
 
 impl RaftNode {
     fn findings(&self) -> &Findings {
-        &self.0.leadership.findings
+        &self.0.node.leadership.findings
     }
 
     /// A leader that this node has rejected, and the committed entry that it lacks.
@@ -24,7 +24,7 @@ impl RaftNode {
         if is_certain {
             return Some(evidence);
         }
-        let is_barred = self.0.server.read_index.peers.witness.is_barred.load(Ordering::Relaxed);
+        let is_barred = self.0.node.peers.witness.is_barred.load(Ordering::Relaxed);
         is_barred.then(|| format!("{evidence} (unless the voters were changed without it)"))
     }
 
@@ -49,7 +49,7 @@ impl RaftNode {
         let matches = || self.0.server.log_matches.load(Ordering::Relaxed);
         let before = matches();
         move || {
-            let leadership = &self.0.leadership;
+            let leadership = &self.0.node.leadership;
             let applied = self.applied().borrow().position.map(LogId::from);
             let leads = leadership.leads() && applied.is_some_and(|id| id.leader_id == leadership.vote().leader_id);
             !self.findings().forbids(Action::Follow) && (leads || matches() > before)

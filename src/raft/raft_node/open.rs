@@ -4,9 +4,9 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use futures::future::join3;
+use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 
@@ -17,16 +17,15 @@ use crate::host::{self, io_fault};
 use crate::raft::batching::ServingRuntime;
 use crate::raft::collector::RaftCollector;
 use crate::raft::config::{RaftConfig, Timers};
+use crate::raft::context::RaftContext;
 use crate::raft::early_commit::EarlyCommit;
 use crate::raft::election::failover::Failover;
 use crate::raft::election::votes::VoteGate;
-use crate::raft::health;
 use crate::raft::health::contacts::Contacts;
-use crate::raft::idle;
-use crate::raft::leader_transfer::{LeaderTransfer, TransferMetrics};
+use crate::raft::health::disk::DiskRejections;
+use crate::raft::leader_transfer::LeaderTransfer;
 use crate::raft::leadership::Leadership;
 use crate::raft::log_store::{LogError, LogMedium, LogStore};
-use crate::raft::maintenance::{Maintenance, watch_leadership};
 use crate::raft::metrics::{LatencyMetrics, ProposerMetrics};
 use crate::raft::peer::address_book::AddressBook;
 use crate::raft::peer::compression::{CompressionMetrics, MessageCompressor, MessageDecompressor};
@@ -34,22 +33,20 @@ use crate::raft::peer::messages::is_misdirected;
 use crate::raft::peer::peers::Peers;
 use crate::raft::peer::server::PeerServer;
 use crate::raft::proposer::Proposer;
-use crate::raft::read::barrier::{ReadBarrier, ReadIndexSource};
+use crate::raft::read::ReadIndexSource;
+use crate::raft::read::barrier::ReadBarrier;
 use crate::raft::read::lease::ReadLease;
 use crate::raft::read::local::LocalReads;
 use crate::raft::replication::network::NetworkFactory;
-use crate::raft::replication::snapshot_transfer::{
-    LogHolds, OutgoingTransfers, Receiver, TransferMetrics as SnapshotTransferMetrics,
-};
+use crate::raft::replication::snapshot_transfer::{LogHolds, OutgoingTransfers, Receiver, TransferMetrics};
 use crate::raft::replication::voter_logs::VoterLogs;
 use crate::raft::rollback::findings::Findings;
 use crate::raft::rollback::lost_entries::AckTracker;
 use crate::raft::runtime::supervised;
 use crate::raft::store::corrupt_log;
 use crate::raft::store::startup::{StartupError, UncheckedState, open_machine};
-use crate::raft::store::state_store::{StateAccess, StateStore};
-use crate::raft::types::TypeConfig;
-use crate::raft::witness;
+use crate::raft::store::state_store::{Raft, StateAccess, StateStore};
+use crate::raft::{health, maintenance, witness};
 use crate::replica::fatal::Fatal;
 use crate::replica::generations::Generations;
 use crate::replica::metrics::StateMetrics;
@@ -148,73 +145,76 @@ impl RaftNode {
         metrics: &Metrics,
         fatal: Fatal,
     ) -> Result<Self, OpenError> {
-        let cluster = identity.cluster;
-        let me = identity.me;
         let timers = config.timers;
-        let (log, (store, state)) = open_or_repair_stores(config, cluster, metrics, &fatal).await?;
+        let (log, (store, state)) = open_or_repair_stores(config, identity.cluster, metrics, &fatal).await?;
         let findings = Arc::new(Findings::open(&config.data_dir)?);
-
         let holds = LogHolds::default();
-        let transfers = metrics.register(SnapshotTransferMetrics::register);
+        let transfers = metrics.register(TransferMetrics::register);
         let counters = metrics.register(LatencyMetrics::register);
-        let votes = VoteGate::new(log.voted_in().is_some());
-        let lease = ReadLease::new(counters.lease_reads.clone(), timers);
-        let network =
-            network(config, identity, (&state, &log), (&holds, &transfers), (&votes, &lease), &findings, metrics);
-        let peers = network.peers.clone();
-        let refusals = network.refusals.clone();
+        let rate = config.catchup_bytes_per_second;
+        let network = NetworkFactory {
+            peers: peers(identity, timers, &state, metrics),
+            outgoing: Arc::new(OutgoingTransfers::new(rate, holds.clone(), transfers.clone(), state.integrity.clone())),
+            refusals: Arc::default(),
+            acknowledged: Arc::new(metrics.register(|registry| AckTracker::register(registry, findings.clone()))),
+            findings,
+            votes: VoteGate::new(log.voted_in().is_some()),
+            lease: ReadLease::new(counters.lease_reads, timers),
+            voter_logs: VoterLogs::default(),
+            log: log.progress(),
+        };
+        let NetworkFactory { peers, refusals, findings, votes, lease, .. } = network.clone();
         let shutdown = store.shutdown.clone();
-        let tasks = TaskTracker::new();
-        let background = Tasks::new(tasks.clone(), shutdown.clone(), fatal.supervisor());
-        let serving = ServingRuntime::new(serving);
         let raft = supervised(fatal.supervisor(), start_openraft(config, network, log.clone(), store, &state)).await?;
+        let node = Arc::new(RaftContext {
+            leadership: Leadership::new(peers.me, raft.server_metrics(), findings),
+            raft,
+            peers,
+            timers,
+            log,
+            state,
+            votes,
+            lease,
+            local: LocalReads::new(counters.local_reads),
+            disk_rejections: DiskRejections::default(),
+            may_campaign: true.into(),
+        });
 
-        let leadership = Leadership::new(me, raft.server_metrics(), findings);
-        let source = read_index_source(&raft, &peers, &leadership, timers, &state, lease, &counters);
+        let tasks = TaskTracker::new();
+        let serving = ServingRuntime::new(serving);
+        let early_commit = EarlyCommit::new(node.clone(), counters.early_commit_commands);
+        let read_index = ReadIndexSource { node: node.clone(), early_commit };
         let proposals = metrics.register(ProposerMetrics::register);
-        let (proposer, proposer_loop) = Proposer::new(&source, &log, proposals, serving.clone(), shutdown.clone());
-        let (barrier, barrier_loop) = ReadBarrier::new(source.clone(), &state, serving.clone(), shutdown.clone());
+        let (proposer, proposer_loop) = Proposer::new(&read_index, proposals, serving.clone());
+        let (barrier, barrier_loop) = ReadBarrier::new(read_index.clone(), serving.clone());
+        let preloader = Preloader::new(generations(config), &tasks, &shutdown);
+        let last_entry = node.last_log_id().map(Into::into);
+        let receiver = Receiver::new(node.state.snapshots.dir(), last_entry, transfers, Some(preloader));
         let server = Arc::new(PeerServer {
-            cluster,
-            me,
-            raft: raft.clone(),
-            proposer: proposer.clone(),
-            read_index: source,
-            state: state.clone(),
-            log: log.clone(),
-            receiver: receiver(&state, &log, transfers, Preloader::new(generations(config), &tasks, &shutdown)),
+            node: node.clone(),
+            proposer,
+            read_index,
+            receiver: Arc::new(Mutex::new(receiver)),
             tasks: tasks.clone(),
             shutdown: shutdown.clone(),
-            leadership: leadership.clone(),
-            forwarded: forwarded(),
+            forwarded: TaskTracker::new(),
             refusals,
-            votes,
             decompressor: MessageDecompressor::default(),
             log_matches: 0.into(),
         });
-        register_collectors(&raft, &state, &log, (&leadership, timers), metrics);
-        background.spawn(Task::critical("proposer", proposer_loop.run()));
-        background.spawn(Task::critical("read barrier", barrier_loop.run()));
-        maintenance(config, &server, &barrier, holds, &fatal).spawn(&background);
-        idle::spawn(server.log.clone(), server.state.clone(), &background);
-        watch_leadership(&leadership, timers, peers, &background);
-        let may_campaign = spawn_latency_tasks(&server, &background, serving, &counters);
+        // Closing a tracker only makes `wait` return whenever it is empty.
+        server.forwarded.close();
+        // Only after all checks for lost data: if one fails, the node is opened again, and would register these twice.
+        metrics.register(|registry| RaftCollector::register(&node, registry));
+
+        let background = Tasks::new(tasks.clone(), shutdown, fatal.supervisor());
+        background.spawn_until_stopped(Task::critical("proposer", proposer_loop.run()));
+        background.spawn_until_stopped(Task::critical("read barrier", barrier_loop.run()));
+        maintenance::spawn(&server, barrier.clone(), config.snapshot_log_bytes, holds, fatal.clone(), &background);
+        spawn_leadership_tasks(&server.read_index, &background, serving, counters.fast_elections);
         tasks.close();
-        Ok(Self(Arc::new(Inner {
-            leader_transfer: leader_transfer(&raft, &leadership, metrics),
-            raft,
-            me,
-            log,
-            state,
-            proposer,
-            barrier,
-            leadership,
-            server,
-            may_campaign,
-            fatal,
-            shutdown,
-            tasks,
-        })))
+        let leader_transfer = metrics.register(LeaderTransfer::register);
+        Ok(Self(Arc::new(Inner { node, barrier, leader_transfer, server, fatal })))
     }
 }
 
@@ -288,74 +288,13 @@ fn generations(config: &RaftConfig) -> Generations {
     Generations::new(&config.data_dir.join("state"), config.engine_cache_bytes).with(config.engines.clone())
 }
 
-/// Registers the log's metrics and those collected at each scrape. Call it only after all checks for lost data: if one
-/// fails, the node is opened again, and would register the metrics twice.
-fn register_collectors(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-    state: &StateAccess,
-    log: &LogStore,
-    (leadership, timers): (&Leadership, Timers),
-    metrics: &Metrics,
-) {
-    let collector = RaftCollector {
-        metrics: raft.metrics(),
-        leadership: leadership.clone(),
-        silence: timers.leader_silence(),
-        state: state.clone(),
-        log: log.clone(),
-    };
-    metrics.register(|registry| {
-        log.register_metrics(registry);
-        registry.register_collector(Box::new(collector));
-    });
-}
-
-/// openraft's network: RPCs and snapshot transfers to other members.
-fn network(
-    config: &RaftConfig,
-    identity: RaftIdentity,
-    (state, log): (&StateAccess, &LogStore),
-    (holds, transfers): (&LogHolds, &SnapshotTransferMetrics),
-    (votes, lease): (&VoteGate, &ReadLease),
-    findings: &Arc<Findings>,
-    metrics: &Metrics,
-) -> NetworkFactory {
-    let RaftIdentity { cluster, me, zone, transport } = identity;
-    transport.close_misdirected(is_misdirected);
-    let compressor = MessageCompressor::new(metrics.register(CompressionMetrics::register));
-    let outgoing = OutgoingTransfers::new(config.catchup_bytes_per_second, holds.clone(), transfers.clone());
-    let outgoing = Arc::new(outgoing.with_integrity(state.integrity.clone()));
-    let contacts = Contacts::new(config.timers);
-    let book = AddressBook::default();
-    let clocks = state.snapshots.clocks.clone();
-    let peers = Peers {
-        transport,
-        cluster,
-        me,
-        book,
-        clocks,
-        zone: zone.into(),
-        compressor,
-        notices: Default::default(),
-        contacts,
-        witness: Arc::default(),
-    };
-    let acknowledged = Arc::new(metrics.register(|registry| AckTracker::register(registry, findings.clone())));
-    let findings = findings.clone();
-    let votes = votes.clone();
-    let lease = lease.clone();
-    let refusals = Arc::default();
-    let voter_logs = VoterLogs::default();
-    NetworkFactory { peers, outgoing, refusals, acknowledged, findings, votes, lease, voter_logs, log: log.progress() }
-}
-
 async fn start_openraft(
     config: &RaftConfig,
     network: NetworkFactory,
     mut log: LogStore,
     mut store: StateStore,
     state: &StateAccess,
-) -> Result<openraft::Raft<TypeConfig, StateStore>, OpenError> {
+) -> Result<Raft, OpenError> {
     if !store.replay(&mut log).await.map_err(|error| OpenError::Raft(error.to_string()))? {
         log.skip_replay().await?;
     }
@@ -366,106 +305,39 @@ async fn start_openraft(
     raft.await.map_err(|error| OpenError::Raft(error.to_string()))
 }
 
-fn maintenance(
-    config: &RaftConfig,
-    server: &PeerServer,
-    barrier: &ReadBarrier,
-    holds: LogHolds,
-    fatal: &Fatal,
-) -> Maintenance {
-    Maintenance {
-        raft: server.raft.clone(),
-        log: server.log.clone(),
-        state: server.state.clone(),
-        barrier: barrier.clone(),
-        me: server.me,
-        snapshot_log_bytes: config.snapshot_log_bytes,
-        holds,
-        receiver: server.receiver.clone(),
-        fatal: fatal.clone(),
+fn peers(identity: RaftIdentity, timers: Timers, state: &StateAccess, metrics: &Metrics) -> Peers {
+    let RaftIdentity { cluster, me, zone, transport } = identity;
+    transport.close_misdirected(is_misdirected);
+    Peers {
+        transport,
+        cluster,
+        me,
+        book: AddressBook::default(),
+        zone: zone.into(),
+        compressor: MessageCompressor::new(metrics.register(CompressionMetrics::register)),
+        clocks: state.snapshots.clocks.clone(),
+        notices: Default::default(),
+        contacts: Contacts::new(timers),
+        witness: Arc::default(),
     }
 }
 
-fn read_index_source(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-    peers: &Peers,
-    leadership: &Leadership,
-    timers: Timers,
-    state: &StateAccess,
-    lease: ReadLease,
-    counters: &LatencyMetrics,
-) -> ReadIndexSource {
-    let raft = raft.clone();
-    let peers = peers.clone();
-    let leadership = leadership.clone();
-    let commands = counters.early_commit_commands.clone();
-    let local = LocalReads::new(counters.local_reads.clone());
-    let readers = (lease.grants.clone(), local.clone());
-    let early_commit =
-        EarlyCommit::new(raft.clone(), peers.clone(), leadership.clone(), timers, state.clone(), readers, commands);
-    ReadIndexSource { raft, peers, leadership, timers, early_commit, lease, local }
-}
-
-/// Starts the notices of leadership changes, the health checks, early commit, the renewal of read leases and grants,
-/// fast failover and the witness. Returns the flag that allows fast failover to campaign.
-fn spawn_latency_tasks(
-    server: &PeerServer,
-    tasks: &Tasks,
-    serving: ServingRuntime,
-    counters: &LatencyMetrics,
-) -> Arc<AtomicBool> {
-    let source = &server.read_index;
-    let may_campaign = Arc::new(AtomicBool::new(true));
-    let failover = Failover {
-        raft: source.raft.clone(),
-        peers: source.peers.clone(),
-        leadership: source.leadership.clone(),
-        votes: server.votes.clone(),
-        lease: source.lease.clone(),
-        timers: source.timers,
-        log: server.log.clone(),
-        state: server.state.clone(),
-        may_campaign: may_campaign.clone(),
-        elections: counters.fast_elections.clone(),
-    };
+/// Starts the tasks whose work depends on which member leads. `elections` counts the fast failovers.
+fn spawn_leadership_tasks(source: &ReadIndexSource, tasks: &Tasks, serving: ServingRuntime, elections: Counter) {
+    let ReadIndexSource { node, early_commit } = source;
+    let RaftContext { peers, leadership, timers, .. } = &**node;
     for task in [
-        Task::critical("leadership notices", source.leadership.clone().announce_changes()),
-        Task::critical("health probes", health::peer_loop::run(failover.clone())),
-        Task::critical("health monitor", health::monitor::run(failover.clone(), serving)),
-        Task::critical("early commit", source.early_commit.clone().run()),
-        Task::critical("read lease", source.clone().renew_lease(server.votes.clone())),
-        Task::critical("read grant", source.clone().renew_grant(server.state.clone())),
-        Task::critical("failover", failover.clone().run()),
-        Task::critical("witness", witness::task::run(failover)),
+        Task::critical("address book", peers.book.clone().follow(leadership.clone(), peers.transport.clone())),
+        Task::critical("leader log", leadership.clone().log_changes(timers.leader_silence())),
+        Task::critical("leadership notices", leadership.clone().announce_changes()),
+        Task::critical("health probes", health::peer_loop::run(node.clone())),
+        Task::critical("health monitor", health::monitor::run(node.clone(), serving)),
+        Task::critical("early commit", early_commit.clone().run()),
+        Task::critical("read lease", source.clone().renew_lease()),
+        Task::critical("read grant", source.clone().renew_grant()),
+        Task::critical("failover", Failover { node: node.clone(), elections }.run()),
+        Task::critical("witness", witness::task::run(node.clone())),
     ] {
         tasks.spawn_until_stopped(task);
     }
-    may_campaign
-}
-
-fn leader_transfer(
-    raft: &openraft::Raft<TypeConfig, StateStore>,
-    leadership: &Leadership,
-    metrics: &Metrics,
-) -> LeaderTransfer {
-    LeaderTransfer::new(raft.clone(), leadership.clone(), metrics.register(TransferMetrics::register))
-}
-
-/// The receiver of snapshots from the leader, which knows the last entry that this node already has.
-fn receiver(
-    state: &StateAccess,
-    log: &LogStore,
-    transfers: SnapshotTransferMetrics,
-    preloader: Preloader,
-) -> Arc<Mutex<Receiver>> {
-    let found = log.last().max(state.applied().borrow().position);
-    Arc::new(Mutex::new(Receiver::new(state.snapshots.dir(), found, transfers).with_preloader(preloader)))
-}
-
-/// Tracks the requests that other members have forwarded. Closing the tracker only makes `wait` return whenever it is
-/// empty.
-fn forwarded() -> TaskTracker {
-    let forwarded = TaskTracker::new();
-    forwarded.close();
-    forwarded
 }

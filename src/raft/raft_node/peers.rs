@@ -7,14 +7,14 @@ impl RaftNode {
     /// Records that a member responds at `peer_addr`. That overrides its address in the membership, until the latter
     /// changes.
     pub fn found_at(&self, id: NodeId, peer_addr: &str) {
-        let peers = &self.0.server.read_index.peers;
+        let peers = &self.0.node.peers;
         peers.book.found_at(id, peer_addr);
         peers.transport.expect(peers.book.expected());
     }
 
     /// The address at which a member is called: where it was found, or else the one in the membership.
     pub(crate) fn address_of(&self, id: NodeId) -> Option<String> {
-        self.0.server.read_index.peers.book.address(id)
+        self.0.node.peers.book.address(id)
     }
 
     /// Describes which member has recently rejected this node's messages, and why; `None` if none has.

@@ -51,28 +51,28 @@ type FillGeneration = Box<dyn FnOnce(&Generation) -> io::Result<()> + Send>;
 impl RaftNode {
     /// The condition and the state marks of this replica.
     pub(crate) fn integrity(&self) -> &Integrity {
-        &self.0.state.integrity
+        &self.0.node.state.integrity
     }
 
     /// Whether this replica is an unconfirmed copy of another.
     pub(crate) fn copy_marker(&self) -> &CopyMarker {
-        &self.0.state.snapshots.copy_marker
+        &self.0.node.state.snapshots.copy_marker
     }
 
     /// The snapshot files that are not known to be corrupt.
     pub(crate) fn snapshot_files(&self) -> Vec<SnapshotHandle> {
-        self.0.state.snapshots.all()
+        self.0.node.state.snapshots.all()
     }
 
     /// All snapshot files, and the position after which the log begins.
     pub(crate) fn local_sources(&self) -> (Vec<SnapshotHandle>, Option<LogPosition>) {
-        let purged = self.0.log.purged();
-        (self.0.state.snapshots.all_with_corrupt(), purged)
+        let purged = self.0.node.log.purged();
+        (self.0.node.state.snapshots.all_with_corrupt(), purged)
     }
 
     /// Starts a scrub of the fsynced part of the log. Blocks on the disk.
     pub(crate) fn scrub_log(&self) -> Result<LogScrub, LogError> {
-        self.0.log.scrub()
+        self.0.node.log.scrub()
     }
 
     /// Stops using a corrupt snapshot file, takes a new snapshot, and quarantines the file.
@@ -84,7 +84,7 @@ impl RaftNode {
     ) -> Result<(), BarrierError> {
         corrupt.mark_corrupt(&reason);
         self.snapshot(deadline).await?;
-        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let snapshots = Arc::clone(&self.0.node.state.snapshots);
         host::blocking(move || snapshots.quarantine_corrupt()).await.map_err(|_| BarrierError::Stopping)
     }
 
@@ -93,28 +93,28 @@ impl RaftNode {
         let covered = self.snapshot(deadline).await?.meta().position;
         let Some(index) = covered.map(|position| position.index.get()) else { return Ok(()) };
         // openraft purges only up to the snapshot in its metrics.
-        let wait = self.0.raft.wait(Some(deadline.saturating_duration_since(clock::now())));
+        let wait = self.0.node.raft.wait(Some(deadline.saturating_duration_since(clock::now())));
         let known = wait.metrics(|metrics| metrics.snapshot.is_some_and(|id| id.index >= index), "a snapshot");
         known.await.map_err(|_| BarrierError::Lagging)?;
-        let upto = index.min(self.0.log.retained_after().unwrap_or(u64::MAX));
-        self.0.raft.trigger().purge_log(upto).await.map_err(|_| BarrierError::Stopping)
+        let upto = index.min(self.0.node.log.retained_after().unwrap_or(u64::MAX));
+        self.0.node.raft.trigger().purge_log(upto).await.map_err(|_| BarrierError::Stopping)
     }
 
     /// Where to store the snapshot for [`Self::refill`].
     pub(crate) fn refill_path(&self) -> PathBuf {
-        self.0.state.snapshots.refill_path()
+        self.0.node.state.snapshots.refill_path()
     }
 
     /// Whether a snapshot from the leader is being received. Waits for an installation to end, and frees the disk
     /// space of an interrupted transfer.
     pub(crate) async fn is_catching_up(&self) -> io::Result<bool> {
         let mut receiver = self.0.server.receiver.lock().await;
-        receiver.end_interrupted(self.0.leadership.vote().leader_id).await
+        receiver.end_interrupted(self.0.node.leadership.vote().leader_id).await
     }
 
     /// Removes all snapshots before the newest, which has come from another member.
     pub(crate) async fn remove_older_snapshots(&self) -> io::Result<()> {
-        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let snapshots = Arc::clone(&self.0.node.state.snapshots);
         let newest = snapshots.newest().and_then(|file| file.meta().position).unwrap_or_default();
         Ok(host::blocking(move || snapshots.forget_before(newest)).await?)
     }
@@ -132,7 +132,8 @@ impl RaftNode {
             self.0.server.install_refill(sha256, vote, last.into()).await?;
             if self.integrity().awaits_refill() {
                 // Raft has ignored the snapshot, usually because the log has overtaken it. It is now this member's own.
-                let is_newest = self.0.state.snapshots.newest().is_some_and(|file| file.meta().position == Some(last));
+                let is_newest =
+                    self.0.node.state.snapshots.newest().is_some_and(|file| file.meta().position == Some(last));
                 if !is_newest || Box::pin(self.wait_for_log(source, last)).await?.is_some() {
                     return Err(io::Error::other("the leader has changed during the installation"));
                 }
@@ -141,7 +142,7 @@ impl RaftNode {
             return self.remove_older_snapshots().await;
         }
         let path = self.refill_path();
-        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let snapshots = Arc::clone(&self.0.node.state.snapshots);
         let old_snapshots = quarantine.join("snapshots");
         let load = move |engine: &Generation| {
             fill_with_copy(engine, &path).map_err(io::Error::other)?;
@@ -180,7 +181,7 @@ impl RaftNode {
     /// Like [`Self::refill`], from this member's newest snapshot and its log. That snapshot is from before any stored
     /// record changed, because writing it has checked the records against the state hash.
     pub(crate) async fn rebuild_state(&self, quarantine: &Path) -> io::Result<()> {
-        let snapshots = Arc::clone(&self.0.state.snapshots);
+        let snapshots = Arc::clone(&self.0.node.state.snapshots);
         let load = move |engine: &Generation| {
             let Some(file) = snapshots.newest() else { return Ok(()) };
             fill_with_copy(engine, file.path())
@@ -193,7 +194,7 @@ impl RaftNode {
     async fn replace_state(&self, load: FillGeneration, quarantine: &Path) -> io::Result<()> {
         let _snapshots = self.integrity().lock_snapshots().await;
         // Open the generation on the state machine's task, so that it can't race with a snapshot installation.
-        let opened = self.0.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
+        let opened = self.0.node.raft.with_state_machine(|store: &mut StateStore| Box::pin(store.open_generation()));
         let (generation, config) = opened.await.map_err(io::Error::other)??;
         let filled = self.fill(Arc::clone(&generation), config, load, quarantine.to_owned()).await;
         filled.inspect_err(|_| generation.retire())
@@ -216,7 +217,7 @@ impl RaftNode {
             machine = self.replay(machine, &generation.path).await?;
         }
         let node = self.clone();
-        let swapped = self.0.raft.with_state_machine(move |store: &mut StateStore| {
+        let swapped = self.0.node.raft.with_state_machine(move |store: &mut StateStore| {
             Box::pin(async move {
                 let machine = node.replay(machine, &generation.path).await?;
                 store.swap(StartedMachine { machine, generation }, quarantine.join("state")).await
@@ -242,7 +243,7 @@ impl RaftNode {
     /// Asks for a snapshot without waiting for it. After a refill, that tells openraft how far the log can be purged.
     pub(crate) async fn request_snapshot(&self) {
         // Fails only if Raft has stopped.
-        let _ = self.0.raft.trigger().snapshot().await;
+        let _ = self.0.node.raft.trigger().snapshot().await;
     }
 }
 

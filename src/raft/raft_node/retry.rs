@@ -20,19 +20,19 @@ impl RaftNode {
     }
 
     async fn propose_once(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
-        let mut outcomes = self.0.proposer.submit(vec![command], true, deadline).await?;
+        let mut outcomes = self.0.server.proposer.submit(vec![command], true, deadline).await?;
         outcomes.pop().ok_or_else(|| ProposeError::Unknown("the outcome is missing".into()))
     }
 
     async fn propose_idempotent(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
-        let leadership = &self.0.leadership;
+        let leadership = &self.0.node.leadership;
         let leader = leadership.vote().leader_id;
         let began = clock::now();
         let first = self.propose_once(command.clone(), deadline).await;
         if !matches!(first, Err(ProposeError::Unknown(_))) {
             return first;
         }
-        let timers = self.0.server.read_index.timers;
+        let timers = self.0.node.timers;
         let failed_at = clock::now();
         let retry_deadline = deadline.min(failed_at + timers.election_max);
         // A leader that has used up most of the time is slow, and a second attempt would add to its load.
@@ -48,7 +48,7 @@ impl RaftNode {
         let may_repeat = tokio::select! {
             biased;
             () = tokio::time::sleep_until(retry_deadline) => false,
-            () = self.0.shutdown.cancelled() => false,
+            () = self.0.server.shutdown.cancelled() => false,
             () = leadership.cut_off() => false,
             () = leadership.replaced(leader) => true,
             () = leader_is_heard, if has_time => true,

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::raft::config::{RaftConfig, Timers};
-use crate::raft::log_store::LogConfig;
+use crate::raft::log_store::{LogConfig, LogStore};
 use crate::raft::peer::address_book::AddressBook;
 use crate::raft::peer::compression::MessageCompressor;
 use crate::raft::peer::peers::Peers;
@@ -213,7 +213,7 @@ impl Cluster {
     }
 
     fn fix_rtt(&self, id: u64, rtt: Duration) {
-        self.node(id).0.server.read_index.peers.contacts.fix_rtt(rtt);
+        self.node(id).0.node.peers.contacts.fix_rtt(rtt);
     }
 
     /// Bootstraps a cluster from the members that were opened.

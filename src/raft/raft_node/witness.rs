@@ -8,7 +8,7 @@ use futures::future::join_all;
 
 use super::RaftNode;
 use crate::clock;
-use crate::raft::membership::change::Roster;
+use crate::raft::membership::quorum::Roster;
 use crate::raft::peer::messages::{Request, Response};
 use crate::raft::peer::peers::{Peers, unexpected};
 use crate::raft::witness::objects::WitnessStores;
@@ -54,7 +54,7 @@ impl WitnessStatus {
 
 impl RaftNode {
     fn peers(&self) -> &Peers {
-        &self.0.server.read_index.peers
+        &self.0.node.peers
     }
 
     /// A witness is not used before this call.
@@ -64,7 +64,7 @@ impl RaftNode {
 
     /// The witness of the newest membership.
     pub(crate) fn witness(&self) -> Option<(NodeId, WitnessLocation)> {
-        WitnessLocation::of(&self.0.leadership.membership())
+        WitnessLocation::of(&self.0.node.leadership.membership())
     }
 
     /// What this node knows about the witness.
@@ -107,7 +107,7 @@ impl RaftNode {
     /// Asks these members about the witness. None of them waits for the store.
     pub(crate) async fn witness_status(&self, members: &BTreeSet<NodeId>) -> Option<WitnessStatus> {
         let (id, location) = self.witness()?;
-        let timeout = self.0.server.read_index.timers.election_min;
+        let timeout = self.0.node.timers.election_min;
         // Callers share rounds, so that clients that poll the status can't take the connections that votes need.
         let asked_at = clock::now();
         let mut last = self.peers().witness.last_reports.lock().await;
@@ -167,7 +167,7 @@ impl RaftNode {
     pub(crate) async fn announce_stop(&self) {
         if self.witness().is_some() {
             let phase = &self.peers().witness.stop;
-            let timeout = self.0.server.read_index.timers.election_max * 3;
+            let timeout = self.0.node.timers.election_max * 3;
             phase.send_replace(StopPhase::Requested);
             let _ =
                 tokio::time::timeout(timeout, phase.subscribe().wait_for(|phase| *phase == StopPhase::Allowed)).await;

@@ -20,33 +20,23 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
-use tokio_util::sync::CancellationToken;
 
-use super::confirmation::Selection;
-use super::lease::ReadLease;
-use super::local::LocalReads;
+use super::{RETRY_PAUSE, ReadIndexSource, Selection};
 use crate::clock::{self, Instant};
 use crate::latest_value;
 use crate::raft::batching::{Arrival, Arrivals, BatchFiller, ServingRuntime};
-use crate::raft::config::Timers;
-use crate::raft::early_commit::EarlyCommit;
-use crate::raft::health::contacts::Contacts;
-use crate::raft::leadership::{Leader, Leadership};
+use crate::raft::context::RaftContext;
+use crate::raft::leadership::Leader;
 use crate::raft::pacing::{PAUSE_MIN, RoundSpacing, RoundStarts, pause_end};
 use crate::raft::peer::messages::{ReadIndexRefusal, Request, Response};
-use crate::raft::peer::peers::{PeerError, Peers};
-use crate::raft::store::state_store::{AppliedTo, StateAccess, StateStore};
-use crate::raft::types::TypeConfig;
+use crate::raft::peer::peers::PeerError;
+use crate::raft::store::state_store::AppliedTo;
 use crate::rate_limit::RetryGate;
-use crate::replica::integrity::Integrity;
 use crate::transport::Channel;
 use crate::types::LogIndex;
 
 /// The most reads that wait for the next round. Further reads are rejected at once.
 const WAITING_MAX: usize = 65_536;
-
-/// The pause before retrying a failed round.
-pub(in crate::raft) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// The most rounds in flight. At a distance, a read then waits 1/12 of a round trip on average, and two connections
 /// per member remain for other calls.
@@ -120,40 +110,25 @@ pub(in crate::raft) struct ReadBarrier {
     queue: mpsc::Sender<WaitingRead>,
     arrivals: Arc<Arrivals>,
     applied: latest_value::Receiver<AppliedTo>,
-    integrity: Integrity,
-    leadership: Leadership,
+    node: Arc<RaftContext>,
     freshness: Freshness,
-    contacts: Contacts,
     retries: Arc<RetryGate>,
 }
 
 impl ReadBarrier {
     /// A barrier and the loop that drives it.
-    pub(in crate::raft) fn new(
-        source: ReadIndexSource,
-        state: &StateAccess,
-        serving: ServingRuntime,
-        shutdown: CancellationToken,
-    ) -> (Self, BarrierLoop) {
+    pub(in crate::raft) fn new(source: ReadIndexSource, serving: ServingRuntime) -> (Self, BarrierLoop) {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        let leadership = source.leadership.clone();
-        let contacts = source.peers.contacts.clone();
         let arrivals = Arrivals::new(serving.clone());
-        let driver = BarrierLoop { source, waiting, arrivals: Arc::clone(&arrivals), serving, shutdown };
-        let integrity = state.integrity.clone();
-        (
-            Self {
-                queue,
-                arrivals,
-                applied: state.applied(),
-                integrity,
-                leadership,
-                freshness: Freshness::new(),
-                contacts,
-                retries: Arc::default(),
-            },
-            driver,
-        )
+        let barrier = Self {
+            queue,
+            arrivals: Arc::clone(&arrivals),
+            applied: source.node.state.applied(),
+            node: Arc::clone(&source.node),
+            freshness: Freshness::new(),
+            retries: Arc::default(),
+        };
+        (barrier, BarrierLoop { source, waiting, arrivals, serving })
     }
 
     pub(in crate::raft) fn freshness(&self) -> &Freshness {
@@ -163,7 +138,7 @@ impl ReadBarrier {
     /// Returns once everything acknowledged before the call is applied here. Tries until `deadline`, or until this node
     /// is cut off or is a leader that has lost its quorum.
     pub(in crate::raft) async fn wait(&self, deadline: Instant) -> Result<(), BarrierError> {
-        let mut outages = self.leadership.outages();
+        let mut outages = self.node.leadership.outages();
         tokio::select! {
             biased;
             result = self.attempts(deadline) => result,
@@ -177,8 +152,8 @@ impl ReadBarrier {
         let mut last = None;
         let mut allows_local = true;
         loop {
-            let mut changes = self.leadership.subscribe();
-            let leader = self.leadership.vote().leader_id;
+            let mut changes = self.node.leadership.subscribe();
+            let leader = self.node.leadership.vote().leader_id;
             let error = match tokio::time::timeout_at(deadline, self.round(allows_local)).await {
                 Ok(Ok(barrier)) => {
                     if last.is_some() {
@@ -186,9 +161,9 @@ impl ReadBarrier {
                     }
                     // A new leader may return the index of its uncommitted first entry. If it is replaced, the next
                     // leader's log may be shorter, and stay so until the next write.
-                    let leader_replaced = self.leadership.replaced(leader);
+                    let leader_replaced = self.node.leadership.replaced(leader);
                     // If commits are slow, the leader's read index is applied much sooner than the end of the log.
-                    let local_wait = self.contacts.commit_timeout().min((deadline - barrier.sent_at) / 2);
+                    let local_wait = self.node.peers.contacts.commit_timeout().min((deadline - barrier.sent_at) / 2);
                     let until = if barrier.is_local { barrier.sent_at + local_wait } else { deadline };
                     tokio::select! {
                         biased;
@@ -218,8 +193,8 @@ impl ReadBarrier {
 
     /// The error for a first round that timed out. If there is a leader, no quorum has confirmed it.
     fn timeout_error(&self) -> BarrierError {
-        let has_leader = self.leadership.leader() == Leader::Me
-            || self.leadership.leader_heard(self.contacts.timers().election_min) != Leader::None;
+        let has_leader = self.node.leadership.leader() == Leader::Me
+            || self.node.leadership.leader_heard(self.node.timers.election_min) != Leader::None;
         if has_leader { BarrierError::NoQuorum } else { BarrierError::NoLeader }
     }
 
@@ -244,7 +219,7 @@ impl ReadBarrier {
             }
         }
         // A broken state has only passed over the entries.
-        if self.integrity.is_broken() {
+        if self.node.state.integrity.is_broken() {
             return Err(BarrierError::Lagging);
         }
         self.freshness.prove(barrier.sent_at);
@@ -252,46 +227,34 @@ impl ReadBarrier {
     }
 }
 
-/// Where a read index comes from: this node if it leads, else the leader.
-#[derive(Clone)]
-pub(in crate::raft) struct ReadIndexSource {
-    pub(in crate::raft) raft: openraft::Raft<TypeConfig, StateStore>,
-    pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) leadership: Leadership,
-    pub(in crate::raft) timers: Timers,
-    pub(in crate::raft) early_commit: EarlyCommit,
-    pub(in crate::raft) lease: ReadLease,
-    pub(in crate::raft) local: LocalReads,
-}
-
 impl ReadIndexSource {
     /// How long one round may take.
     pub(in crate::raft) fn timeout(&self) -> Duration {
-        self.timers.election_max
+        self.node.timers.election_max
     }
 
     /// A read index confirmed by a quorum after this call began.
     async fn obtain(&self) -> Result<LogIndex, BarrierError> {
         let timeout = self.timeout();
-        match self.leadership.leader() {
+        match self.node.leadership.leader() {
             Leader::Me => self.as_leader(timeout).await.map_err(|refusal| match refusal {
                 ReadIndexRefusal::NotLeader(_) => BarrierError::NoLeader,
                 ReadIndexRefusal::NoQuorum => BarrierError::NoQuorum,
             }),
             Leader::Other(id, member) => {
                 // Only the leader can count the witness.
-                if !self.peers.witness.is_known_engaged()
+                if !self.node.peers.witness.is_known_engaged()
                     && let Some(result) =
                         self.confirm_leadership(id, Some(&member), Selection::Needed).await.transpose()
                 {
-                    self.leadership.set_leader_lacks_quorum(false);
+                    self.node.leadership.set_leader_lacks_quorum(false);
                     return result;
                 }
                 let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
                 let request = Request::ReadIndex { timeout_ms };
-                let answer = self.peers.call(id, &member, Channel::Heartbeat, &request, timeout).await;
+                let answer = self.node.peers.call(id, &member, Channel::Heartbeat, &request, timeout).await;
                 // A leader without a quorum may use up all the time that it was given.
-                self.leadership.set_leader_lacks_quorum(matches!(
+                self.node.leadership.set_leader_lacks_quorum(matches!(
                     answer,
                     Ok(Response::ReadIndex(Err(ReadIndexRefusal::NoQuorum))) | Err(PeerError::Call(_))
                 ));
@@ -321,46 +284,37 @@ pub(in crate::raft) struct BarrierLoop {
     waiting: mpsc::Receiver<WaitingRead>,
     arrivals: Arc<Arrivals>,
     serving: ServingRuntime,
-    shutdown: CancellationToken,
 }
 
 impl BarrierLoop {
     pub(in crate::raft) async fn run(mut self) {
-        let shutdown = self.shutdown.clone();
-        let work = async {
-            let mut rounds = FuturesUnordered::new();
-            let mut filler = BatchFiller::new(self.arrivals);
-            let mut starts = RoundStarts::default();
-            loop {
-                let latency = self.source.peers.contacts.distances().quorum;
-                let spacing = RoundSpacing { latency, pause_min: PAUSE_MIN, rounds_max: ROUNDS_MAX };
-                let next_at = starts.next_at(spacing);
-                let is_due = next_at.is_some_and(|at| at <= clock::now());
-                tokio::select! {
-                    biased;
-                    Some(()) = rounds.next() => {
-                        starts.end();
-                        filler.round_ended();
+        let mut rounds = FuturesUnordered::new();
+        let mut filler = BatchFiller::new(self.arrivals);
+        let mut starts = RoundStarts::default();
+        loop {
+            let latency = self.source.node.peers.contacts.distances().quorum;
+            let spacing = RoundSpacing { latency, pause_min: PAUSE_MIN, rounds_max: ROUNDS_MAX };
+            let next_at = starts.next_at(spacing);
+            let is_due = next_at.is_some_and(|at| at <= clock::now());
+            tokio::select! {
+                biased;
+                Some(()) = rounds.next() => {
+                    starts.end();
+                    filler.round_ended();
+                }
+                () = pause_end(next_at), if !is_due => {}
+                first = self.waiting.recv(), if is_due => {
+                    let Some(first) = first else { return };
+                    filler.fill(filler.expected(spacing.depth()), || 1 + self.waiting.len()).await;
+                    filler.round_begins();
+                    let mut readers = vec![first];
+                    while let Ok(reader) = self.waiting.try_recv() {
+                        readers.push(reader);
                     }
-                    () = pause_end(next_at), if !is_due => {}
-                    first = self.waiting.recv(), if is_due => {
-                        let Some(first) = first else { return };
-                        filler.fill(filler.expected(spacing.depth()), || 1 + self.waiting.len()).await;
-                        filler.round_begins();
-                        let mut readers = vec![first];
-                        while let Ok(reader) = self.waiting.try_recv() {
-                            readers.push(reader);
-                        }
-                        starts.begin();
-                        rounds.push(round(&self.source, &self.serving, readers));
-                    }
+                    starts.begin();
+                    rounds.push(round(&self.source, &self.serving, readers));
                 }
             }
-        };
-        tokio::select! {
-            biased;
-            () = work => {}
-            () = shutdown.cancelled() => {}
         }
     }
 }
@@ -368,7 +322,7 @@ impl BarrierLoop {
 /// Runs one round for the readers that were waiting when it started.
 async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<WaitingRead>) {
     let sent_at = clock::now();
-    let leader = source.leadership.vote().leader_id.node_id;
+    let leader = source.node.leadership.vote().leader_id.node_id;
     let allows_local = readers.iter().all(|reader| reader.allows_local);
     let obtain = async {
         if allows_local && let Some(index) = source.read_by_grant().await {
@@ -381,7 +335,7 @@ async fn round(source: &ReadIndexSource, serving: &ServingRuntime, readers: Vec<
         biased;
         obtained = tokio::time::timeout(source.timeout() * 2, obtain) => obtained,
         // The readers retry at the next leader.
-        () = source.leadership.detector().abandoned(leader) => Ok(Err(BarrierError::NoLeader)),
+        () = source.node.leadership.detector().abandoned(leader) => Ok(Err(BarrierError::NoLeader)),
     };
     let round =
         obtained.unwrap_or(Err(BarrierError::NoQuorum)).map(|(index, is_local)| Barrier { index, sent_at, is_local });

@@ -27,7 +27,8 @@ use futures::stream::FuturesUnordered;
 use openraft::RaftState;
 use openraft::error::Fatal;
 
-use super::barrier::{BarrierError, RETRY_PAUSE, ReadIndexSource};
+use super::barrier::BarrierError;
+use super::{RETRY_PAUSE, ReadIndexSource, Selection};
 use crate::clock;
 use crate::raft::membership::quorum;
 use crate::raft::peer::messages::{LeadershipStatus, ReadIndexRefusal, Request, Response};
@@ -43,15 +44,6 @@ const VOTER_TIMEOUT_FACTOR: u32 = 2;
 
 /// That timeout is at least this long, because a busy voter often takes several round trips on a local network.
 const VOTER_TIMEOUT_MIN: Duration = Duration::from_millis(20);
-
-/// Which voters to ask in addition to the leader.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::raft) enum Selection {
-    /// Only enough for a quorum, because cancelling a call closes its connection.
-    Needed,
-    /// Every voter, with the timeout of a heartbeat.
-    All,
-}
 
 pub(super) fn status_from(state: &RaftState<TypeConfig>) -> (LeadershipStatus, Arc<StoredMembership>) {
     let membership = state.membership_state.effective();
@@ -76,7 +68,7 @@ impl ReadIndexSource {
 
     /// Asks Raft's own task, because the published status may be older than the call.
     pub(super) async fn raft_status(&self) -> Result<(LeadershipStatus, Arc<StoredMembership>), Fatal<TypeConfig>> {
-        self.raft.with_raft_state(status_from).await
+        self.node.raft.with_raft_state(status_from).await
     }
 
     /// The read index of this node, if it leads and a quorum confirms that within `timeout`.
@@ -84,10 +76,10 @@ impl ReadIndexSource {
         let asking = async {
             let mut selection = Selection::Needed;
             loop {
-                match self.confirm_leadership(self.peers.me, None, selection).await {
+                match self.confirm_leadership(self.node.peers.me, None, selection).await {
                     Ok(Some(index)) => return Ok(index),
                     Ok(None) => {}
-                    Err(_) => return Err(ReadIndexRefusal::NotLeader(self.leadership.leader().id())),
+                    Err(_) => return Err(ReadIndexRefusal::NotLeader(self.node.leadership.leader().id())),
                 }
                 if std::mem::replace(&mut selection, Selection::All) == Selection::All {
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -106,12 +98,12 @@ impl ReadIndexSource {
         selection: Selection,
     ) -> Result<Option<LogIndex>, BarrierError> {
         let Ok((own, membership)) = self.leadership_status().await else { return Err(BarrierError::Stopping) };
-        let me = self.peers.me;
-        let is_quorum = |confirmed: &BTreeSet<NodeId>| match self.peers.witness.confirms(own.vote.leader_id, confirmed)
-        {
-            Some(witness) if member.is_none() => quorum::is_quorum(&membership, &(confirmed | &[witness].into())),
-            _ => quorum::is_quorum(&membership, confirmed),
-        };
+        let me = self.node.peers.me;
+        let is_quorum =
+            |confirmed: &BTreeSet<NodeId>| match self.node.peers.witness.confirms(own.vote.leader_id, confirmed) {
+                Some(witness) if member.is_none() => quorum::is_quorum(&membership, &(confirmed | &[witness].into())),
+                _ => quorum::is_quorum(&membership, confirmed),
+            };
         let voters = self.voters_to_ask(leader, &membership, selection, is_quorum);
         let mut others: FuturesUnordered<_> =
             voters.iter().map(|(id, member)| async move { (*id, self.status_of(*id, member).await) }).collect();
@@ -147,7 +139,7 @@ impl ReadIndexSource {
                 Ok(Some(_)) => false,
                 Ok(None) | Err(_) => {
                     let missing = voters.iter().filter(|(id, _)| !confirmed.contains(id));
-                    missing.for_each(|(id, _)| self.peers.contacts.note_missed_read(*id));
+                    missing.for_each(|(id, _)| self.node.peers.contacts.note_missed_read(*id));
                     return Ok(None);
                 }
             };
@@ -156,7 +148,7 @@ impl ReadIndexSource {
     }
 
     fn voter_timeout(&self, voters: &[(NodeId, &Member)], selection: Selection, leader_took: Duration) -> Duration {
-        let contacts = &self.peers.contacts;
+        let contacts = &self.node.peers.contacts;
         let timeout = |id| match (selection, contacts.peak_rtt(id)) {
             (Selection::Needed, Some(rtt)) => (rtt.max(leader_took) * VOTER_TIMEOUT_FACTOR).max(VOTER_TIMEOUT_MIN),
             _ => contacts.call_timeout(id),
@@ -173,13 +165,13 @@ impl ReadIndexSource {
         selection: Selection,
         is_quorum: impl Fn(&BTreeSet<NodeId>) -> bool,
     ) -> Vec<(NodeId, &'a Member)> {
-        let mut asked = BTreeSet::from([leader, self.peers.me]);
+        let mut asked = BTreeSet::from([leader, self.node.peers.me]);
         if is_quorum(&asked) {
             return Vec::new();
         }
-        let contacts = &self.peers.contacts;
+        let contacts = &self.node.peers.contacts;
         let mut others = quorum::voters(membership);
-        let replicas = self.peers.witness.counted_replicas();
+        let replicas = self.node.peers.witness.counted_replicas();
         others.retain(|(id, _)| !asked.contains(id));
         if selection == Selection::All {
             return others;
@@ -197,7 +189,7 @@ impl ReadIndexSource {
 
     async fn status_of(&self, id: NodeId, member: &Member) -> Result<LeadershipStatus, PeerError> {
         let answer =
-            self.peers.call_located(id, member, Channel::Heartbeat, &Request::LeadershipStatus, self.timeout());
+            self.node.peers.call_located(id, member, Channel::Heartbeat, &Request::LeadershipStatus, self.timeout());
         match answer.await? {
             Response::LeadershipStatus(status) => Ok(status),
             other => Err(unexpected(&other)),

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use super::barrier::ReadIndexSource;
+use super::ReadIndexSource;
 use super::confirmation::status_from;
 use super::local::HeldGrant;
 use crate::clock::{self, Uptime};
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::voters;
 use crate::raft::peer::messages::{GrantRefusal, ReadGrant, Request, Response};
-use crate::raft::store::state_store::StateAccess;
 use crate::types::{LogIndex, Member, NodeId};
 
 /// The interval between requests for a grant.
@@ -20,19 +19,19 @@ const WARN_AFTER: Duration = Duration::from_secs(5);
 
 impl ReadIndexSource {
     /// Grants the rest of this leader's lease to `reader`.
-    pub(in crate::raft) async fn grant(&self, reader: NodeId, state: &StateAccess) -> Result<ReadGrant, GrantRefusal> {
-        if !self.lease.is_enabled() {
+    pub(in crate::raft) async fn grant(&self, reader: NodeId) -> Result<ReadGrant, GrantRefusal> {
+        if !self.node.lease.is_enabled() {
             return Err(GrantRefusal::LeasesDisabled);
         }
         // A quarantined leader is about to transfer its leadership, and that waits for the grants.
-        if state.integrity.is_out_of_service() {
+        if self.node.state.integrity.is_out_of_service() {
             return Err(GrantRefusal::Unavailable);
         }
-        let lease = self.lease.clone();
-        let me = self.peers.me;
-        let rtt = self.peers.contacts.rtt(reader).unwrap_or_default();
+        let lease = self.node.lease.clone();
+        let me = self.node.peers.me;
+        let rtt = self.node.peers.contacts.rtt(reader).unwrap_or_default();
         // On Raft's own task, so that no entry is appended between recording the grant and reading the last index.
-        let granting = self.raft.with_raft_state(move |state| {
+        let granting = self.node.raft.with_raft_state(move |state| {
             let (status, membership) = status_from(state);
             // A sole voter commits without acknowledgements.
             let can_withhold = voters(&membership).len() > 1 && membership.membership().get_node(&reader).is_some();
@@ -46,26 +45,26 @@ impl ReadIndexSource {
 
     /// The read index of this node, if it holds a valid grant.
     pub(in crate::raft) async fn read_by_grant(&self) -> Option<LogIndex> {
-        let held = self.local.held.lock().filter(HeldGrant::is_valid)?;
-        let log_end = self.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+        let held = self.node.local.held.lock().filter(HeldGrant::is_valid)?;
+        let log_end = self.node.raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
         let (vote, last) = log_end.await.ok()?;
         if vote != held.grant.leader {
             return None;
         }
-        self.leadership.set_leader_lacks_quorum(false);
-        self.local.reads.inc();
+        self.node.leadership.set_leader_lacks_quorum(false);
+        self.node.local.reads.inc();
         Some(held.grant.index.max(LogIndex::new(last?.index)))
     }
 
     /// Renews the grant whenever local reads are enabled and another member leads.
-    pub(in crate::raft) async fn renew_grant(self, state: StateAccess) {
-        self.local.enabled().await;
+    pub(in crate::raft) async fn renew_grant(self) {
+        self.node.local.enabled().await;
         let mut logged = None;
         loop {
-            let mut changes = self.leadership.subscribe();
+            let mut changes = self.node.leadership.subscribe();
             let renewals = async {
-                match self.leadership.leader() {
-                    Leader::Other(id, member) => self.request_grants(&state, id, &member, &mut logged).await,
+                match self.node.leadership.leader() {
+                    Leader::Other(id, member) => self.request_grants(id, &member, &mut logged).await,
                     Leader::Me | Leader::None => std::future::pending().await,
                 }
             };
@@ -77,7 +76,7 @@ impl ReadIndexSource {
         }
     }
 
-    async fn request_grants(&self, state: &StateAccess, leader: NodeId, member: &Member, logged: &mut Option<String>) {
+    async fn request_grants(&self, leader: NodeId, member: &Member, logged: &mut Option<String>) {
         let mut pipe = None;
         let mut granted_at = None;
         let began = clock::now();
@@ -86,10 +85,10 @@ impl ReadIndexSource {
             let requested = Uptime::now();
             let is_overdue = granted_at.unwrap_or(began).elapsed() > WARN_AFTER;
             let mut problem = None;
-            if self.local.is_enabled() && !state.integrity.is_out_of_service() {
+            if self.node.local.is_enabled() && !self.node.state.integrity.is_out_of_service() {
                 match self.call_for_lease(leader, member, &Request::ReadGrant, &mut pipe).await {
                     Ok(Response::ReadGrant(Ok(grant))) => {
-                        *self.local.held.lock() = Some(HeldGrant { grant, requested });
+                        *self.node.local.held.lock() = Some(HeldGrant { grant, requested });
                         granted_at = Some(clock::now());
                         if logged.take().is_some() {
                             tracing::info!("local reads have resumed");

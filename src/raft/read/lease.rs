@@ -14,13 +14,12 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
-use super::LEASE;
-use super::barrier::ReadIndexSource;
 use super::grants::Grants;
+use super::{LEASE, ReadIndexSource};
 use crate::clock::{self, Uptime};
 use crate::latest_value;
 use crate::raft::config::Timers;
-use crate::raft::election::votes::{PROMISE, VoteGate};
+use crate::raft::election::votes::PROMISE;
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{is_joint, is_quorum, is_voter, voters};
 use crate::raft::peer::messages::{LeadershipStatus, Request, Response};
@@ -108,29 +107,29 @@ impl ReadLease {
 impl ReadIndexSource {
     /// The read index of this node, if it leads and holds a lease.
     pub(in crate::raft) async fn read_by_lease(&self) -> Option<LogIndex> {
-        if !self.lease.is_enabled() {
+        if !self.node.lease.is_enabled() {
             return None;
         }
         let (mut status, membership) = self.raft_status().await.ok()?;
-        self.lease.remaining(self.peers.me, &status, &membership)?;
+        self.node.lease.remaining(self.node.peers.me, &status, &membership)?;
         self.early_commit.raise_read_index(&mut status);
-        self.lease.reads.inc();
+        self.node.lease.reads.inc();
         Some(LogIndex::new(status.committed?.index))
     }
 
     /// Renews the lease whenever leases are enabled and this node leads.
-    pub(in crate::raft) async fn renew_lease(self, votes: VoteGate) {
+    pub(in crate::raft) async fn renew_lease(self) {
         // Can't fail: `self` holds the sender.
-        let _ = self.lease.is_enabled.subscribe().wait_for(|is_enabled| *is_enabled).await;
+        let _ = self.node.lease.is_enabled.subscribe().wait_for(|is_enabled| *is_enabled).await;
         loop {
-            let mut changes = self.leadership.subscribe();
-            let vote = self.leadership.vote();
-            let membership = self.leadership.membership();
-            self.lease.promises.lock().requested.retain(|id, _| is_voter(&membership, *id));
+            let mut changes = self.node.leadership.subscribe();
+            let vote = self.node.leadership.vote();
+            let membership = self.node.leadership.membership();
+            self.node.lease.promises.lock().requested.retain(|id, _| is_voter(&membership, *id));
             let mut renewals = Vec::new();
-            if vote.leader_id.node_id == self.peers.me && self.leadership.leader() == Leader::Me {
+            if vote.leader_id.node_id == self.node.peers.me && self.node.leadership.leader() == Leader::Me {
                 for (id, member) in voters(&membership) {
-                    renewals.push(self.renew_promises(&votes, vote, id, member));
+                    renewals.push(self.renew_promises(vote, id, member));
                 }
             }
             tokio::select! {
@@ -141,15 +140,15 @@ impl ReadIndexSource {
         }
     }
 
-    async fn renew_promises(&self, votes: &VoteGate, leader: Vote, id: NodeId, member: &Member) {
+    async fn renew_promises(&self, leader: Vote, id: NodeId, member: &Member) {
         let mut pipe = None;
-        while !self.lease.has_ended(leader) {
+        while !self.node.lease.has_ended(leader) {
             let next = clock::now() + RENEWAL_INTERVAL;
             let requested = Uptime::now();
             // A leader that receives no responses must let the voters elect another.
-            let has_quorum = self.leadership.leads() && !self.peers.contacts.is_quorum_silent();
-            if has_quorum && self.request_promise(votes, leader, (id, member), &mut pipe).await.unwrap_or(false) {
-                self.lease.promises.lock().requested.insert(id, (leader, requested));
+            let has_quorum = self.node.leadership.leads() && !self.node.peers.contacts.is_quorum_silent();
+            if has_quorum && self.request_promise(leader, (id, member), &mut pipe).await.unwrap_or(false) {
+                self.node.lease.promises.lock().requested.insert(id, (leader, requested));
             }
             tokio::time::sleep_until(next).await;
         }
@@ -157,13 +156,12 @@ impl ReadIndexSource {
 
     async fn request_promise(
         &self,
-        votes: &VoteGate,
         leader: Vote,
         (id, member): (NodeId, &Member),
         pipe: &mut Option<Box<dyn Pipe>>,
     ) -> Result<bool, PeerError> {
-        if id == self.peers.me {
-            return Ok(self.promise(votes, leader).await);
+        if id == self.node.peers.me {
+            return Ok(self.promise(leader).await);
         }
         let response = self.call_for_lease(id, member, &Request::LeasePromise { leader }, pipe).await?;
         Ok(matches!(response, Response::LeasePromise(true)))
@@ -178,12 +176,12 @@ impl ReadIndexSource {
         pipe: &mut Option<Box<dyn Pipe>>,
     ) -> Result<Response, PeerError> {
         // A response that arrives after `LEASE` is of no use, but giving up on it would cost the connection.
-        let timeout = self.timers.election_max.max(LEASE);
-        Ok(self.peers.call_on(pipe, id, member, request, timeout).await?.0)
+        let timeout = self.node.timers.election_max.max(LEASE);
+        Ok(self.node.peers.call_on(pipe, id, member, request, timeout).await?.0)
     }
 
     /// Makes a promise to `leader`; returns whether it did.
-    pub(in crate::raft) async fn promise(&self, votes: &VoteGate, leader: Vote) -> bool {
-        votes.promise(&self.raft, leader).await.unwrap_or(false)
+    pub(in crate::raft) async fn promise(&self, leader: Vote) -> bool {
+        self.node.votes.promise(&self.node.raft, leader).await.unwrap_or(false)
     }
 }

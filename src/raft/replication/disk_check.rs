@@ -25,23 +25,23 @@ fn logged_bytes(entry: &Entry) -> u64 {
 
 impl PeerServer {
     pub(in crate::raft) async fn check_disk_space(&self, append: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
-        let disk = &self.state.snapshots.disk;
-        self.leadership.note_checkpoint_wait(disk.is_checkpoint_waiting());
+        let disk = &self.node.state.snapshots.disk;
+        self.node.disk_rejections.note_checkpoint_wait(disk.is_checkpoint_waiting());
         if append.entries.is_empty() {
             return Ok(());
         }
         if !disk.first_measurement.is_cancelled() {
             let _ = Box::pin(tokio::time::timeout(WAIT_MAX, disk.first_measurement.cancelled())).await;
         }
-        let added = self.log.metrics().appended_bytes.get() + self.state.copied_bytes();
+        let added = self.node.log.metrics().appended_bytes.get() + self.node.state.copied_bytes();
         let bytes = append.entries.iter().map(logged_bytes).sum();
-        let integrity = &self.state.integrity;
+        let integrity = &self.node.state.integrity;
         // Without a state, the log can't be purged. It would take the space that is freed for the load.
         let check = match bytes > 0 && integrity.is_unloaded() {
             true => Err(no_space()),
             false => disk.check_entries(bytes, added, integrity.awaits_refill()),
         };
-        let data_dir = || data_dir_of(self.state.snapshots.dir());
-        self.leadership.note_disk_check(check.and_then(|()| disk.check_entries_now(data_dir, bytes)))
+        let data_dir = || data_dir_of(self.node.state.snapshots.dir());
+        self.node.disk_rejections.note_check(check.and_then(|()| disk.check_entries_now(data_dir, bytes)))
     }
 }

@@ -7,10 +7,8 @@
 use openraft::error::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 
-use crate::raft::store::state_store::StateStore;
+use crate::raft::store::state_store::Raft;
 use crate::raft::types::TypeConfig;
-
-type Raft = openraft::Raft<TypeConfig, StateStore>;
 
 /// Handles an append without entries.
 pub(in crate::raft) async fn respond(

@@ -44,6 +44,7 @@ use crate::types::{Member, NodeId};
 const APPEND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Creates the clients with which openraft calls members.
+#[derive(Clone)]
 pub(in crate::raft) struct NetworkFactory {
     pub(in crate::raft) peers: Peers,
     pub(in crate::raft) outgoing: Arc<OutgoingTransfers>,
@@ -60,21 +61,8 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, member: &Member) -> PeerClient {
-        PeerClient {
-            peers: self.peers.clone(),
-            target,
-            member: member.clone(),
-            channel: Channel::Append,
-            outgoing: Arc::clone(&self.outgoing),
-            was_stranded: AtomicBool::new(false),
-            refusals: self.refusals.clone(),
-            acknowledged: self.acknowledged.clone(),
-            findings: self.findings.clone(),
-            votes: self.votes.clone(),
-            lease: self.lease.clone(),
-            voter_logs: self.voter_logs.clone(),
-            log: self.log.clone(),
-        }
+        let was_stranded = AtomicBool::new(false);
+        PeerClient { network: self.clone(), target, member: member.clone(), channel: Channel::Append, was_stranded }
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, member: &Member) -> PeerClient {
@@ -88,32 +76,24 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 
 /// The RPC client for one member.
 pub(in crate::raft) struct PeerClient {
-    peers: Peers,
-    refusals: Arc<Rejections>,
-    pub(in crate::raft) acknowledged: Arc<AckTracker>,
+    pub(super) network: NetworkFactory,
     target: NodeId,
     /// The member's details when this client was created.
     member: Member,
     channel: Channel,
-    outgoing: Arc<OutgoingTransfers>,
     /// Whether an append was abandoned as stranded (`contacts`) since the member last responded to an append.
     was_stranded: AtomicBool,
-    findings: Arc<Findings>,
-    votes: VoteGate,
-    lease: ReadLease,
-    voter_logs: VoterLogs,
-    log: Arc<LogProgress>,
 }
 
 impl PeerClient {
     /// The client that answers instead, if the target is a witness.
     fn witness(&self) -> Option<WitnessClient> {
-        self.member.is_witness().then(|| WitnessClient { state: self.peers.witness.clone(), id: self.target })
+        self.member.is_witness().then(|| WitnessClient { state: self.network.peers.witness.clone(), id: self.target })
     }
 
     /// Whether this append or heartbeat may be sent now (`health::quorum`).
     pub(in crate::raft) fn may_append(&self) -> Result<(), PeerError> {
-        let contacts = &self.peers.contacts;
+        let contacts = &self.network.peers.contacts;
         // Over a link that is too slow even for health probes, entries would only postpone an election.
         let responds = || contacts.responds_in_time(self.target) || contacts.responds_to_probes(self.target);
         let may_send = match contacts.own_health().yielding {
@@ -139,7 +119,7 @@ impl PeerClient {
         tokio::select! {
             biased;
             result = step => result,
-            () = self.peers.contacts.stranded(self.target, since), if may_give_up => {
+            () = self.network.peers.contacts.stranded(self.target, since), if may_give_up => {
                 self.was_stranded.store(true, Ordering::Relaxed);
                 let (peer, reason) = (self.member().peer_addr.clone(), "its connection stalled in a network cut".into());
                 Err(CallError::NoAnswer { peer, reason }.into())
@@ -150,13 +130,13 @@ impl PeerClient {
     /// Records the response to an append.
     pub(in crate::raft) fn responded(&self, took: Duration) {
         self.was_stranded.store(false, Ordering::Relaxed);
-        self.peers.contacts.responded(self.target, took);
+        self.network.peers.contacts.responded(self.target, took);
     }
 
     /// The timeout of an append, without its transmission time.
     pub(in crate::raft) fn append_timeout(&self, option: &RPCOption) -> Duration {
         match self.channel {
-            Channel::Heartbeat => self.peers.contacts.call_timeout(self.target),
+            Channel::Heartbeat => self.network.peers.contacts.call_timeout(self.target),
             _ => option.hard_ttl().max(APPEND_TIMEOUT_MIN),
         }
     }
@@ -167,12 +147,12 @@ impl PeerClient {
 
     /// The round-trip time to the member, if known.
     pub(in crate::raft) fn rtt(&self) -> Option<Duration> {
-        self.peers.contacts.rtt(self.target)
+        self.network.peers.contacts.rtt(self.target)
     }
 
     /// The member with its current address.
     fn member(&self) -> Cow<'_, Member> {
-        match self.peers.book.address(self.target) {
+        match self.network.peers.book.address(self.target) {
             Some(moved) if moved != self.member.peer_addr => {
                 Cow::Owned(Member { peer_addr: moved, ..self.member.clone() })
             }
@@ -182,12 +162,12 @@ impl PeerClient {
 
     /// Encodes a request to this member, and compresses it if that pays off.
     pub(in crate::raft) async fn encode(&self, request: &Request) -> Result<Bytes, PeerError> {
-        self.peers.encode(self.target, &self.member, request).await
+        self.network.peers.encode(self.target, &self.member, request).await
     }
 
     /// Opens a connection for pipelined requests.
     pub(in crate::raft) async fn pipe(&self, channel: Channel, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
-        let transport = &self.peers.transport;
+        let transport = &self.network.peers.transport;
         let address = self.member().peer_addr.clone();
         if !transport.has_pipes() {
             return Ok(Box::new(SerialPipe::new(Arc::clone(transport), address, channel)));
@@ -202,13 +182,13 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<Response, PeerError> {
         let member = self.member();
-        let answer = self.peers.call(self.target, &member, channel, request, timeout).await;
+        let answer = self.network.peers.call(self.target, &member, channel, request, timeout).await;
         answer.inspect_err(|error| self.note_rejection(error))
     }
 
     pub(super) fn note_rejection(&self, error: &PeerError) {
         if let PeerError::Refused(reason) = error {
-            self.refusals.note(self.target, &self.member().peer_addr, &reason.to_string());
+            self.network.refusals.note(self.target, &self.member().peer_addr, &reason.to_string());
         }
     }
 
@@ -217,14 +197,14 @@ impl PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         Box::pin(async move {
-            let grants = self.lease.grants.clone();
+            let grants = self.network.lease.grants.clone();
             let target = self.target;
             Ok(if let Some(witness) = self.witness() {
                 // With one member in each site, only the witness's acknowledgements show that a reader lags.
                 grants.withhold(grants.record(target, witness.append(input)), 1)
             } else if self.channel == Channel::Append {
-                let input = self.peers.notices.coalesce(input);
-                let responses = match self.peers.transport.has_pipes() {
+                let input = self.network.peers.notices.coalesce(input);
+                let responses = match self.network.peers.transport.has_pipes() {
                     true => pipeline::append(self, input, &option),
                     false => stream_append_sequential(self, input, option).await?,
                 };
@@ -246,24 +226,24 @@ impl PeerClient {
         // This node has voted for itself. That vote counts only once others are asked.
         if !rpc.leadership_transfer {
             // openraft never cancels this call, and a promise can be renewed for as long as a leader lives.
-            timeout(option.hard_ttl(), self.votes.promise_ended()).await.map_err(timed_out)?;
+            timeout(option.hard_ttl(), self.network.votes.promise_ended()).await.map_err(timed_out)?;
         }
         // A voter must fsync its vote, and the witness may wait for that. A late vote counts while this election lasts.
-        let allowed = self.peers.contacts.timers().election_time_max();
+        let allowed = self.network.peers.contacts.timers().election_time_max();
         if let Some(witness) = self.witness() {
             self.check_log_ids()?;
             return timeout(allowed, witness.vote(&rpc)).await.map_err(timed_out)?.ok_or_else(adapter::unreachable);
         }
         let response = self.ask_for_vote(Request::Vote(rpc), allowed).await?;
-        self.voter_logs.record(self.target, &rpc, &response);
+        self.network.voter_logs.record(self.target, &rpc, &response);
         if response.vote_granted {
-            self.peers.witness.note_voter(rpc.vote.leader_id, self.target);
+            self.network.peers.witness.note_voter(rpc.vote.leader_id, self.target);
         }
         Ok(response)
     }
 
     fn check_log_ids(&self) -> Result<(), PeerError> {
-        if self.findings.forbids(Action::Campaign) {
+        if self.network.findings.forbids(Action::Campaign) {
             return Err(PeerError::Refused("not sent: another history has reused this log's ids".into()));
         }
         Ok(())
@@ -276,7 +256,7 @@ impl PeerClient {
         timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         if let Request::Vote(rpc) | Request::PreVote(rpc) = &request
-            && self.peers.witness.is_below_floor(rpc)
+            && self.network.peers.witness.is_below_floor(rpc)
         {
             return Err(PeerError::Refused("not sent: this log ends below the witness's floor".into()).into());
         }
@@ -313,12 +293,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let timeout = self.append_timeout(&option);
         let prev = rpc.prev_log_id;
         let last = last_of(&rpc);
-        let pending = self.acknowledged.begin_append(self.target, rpc.vote, prev, last);
+        let pending = self.network.acknowledged.begin_append(self.target, rpc.vote, prev, last);
         let request = Request::Append(rpc);
         match self.unless_stranded(clock::now(), self.call(self.channel, &request, timeout)).await? {
             Response::Append(response) => {
                 self.was_stranded.store(false, Ordering::Relaxed);
-                self.acknowledged.record_response(&pending, &response);
+                self.network.acknowledged.record_response(&pending, &response);
                 Ok(response.result(prev, last).ok_or_else(|| unexpected(&Response::Append(response)))?)
             }
             other => Err(unexpected(&other).into()),
@@ -329,12 +309,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        if self.channel != Channel::Append || !self.voter_logs.has(self.target) {
+        if self.channel != Channel::Append || !self.network.voter_logs.has(self.target) {
             return self.send_appends(input, option);
         }
         Box::pin(async move {
             let (first, rest) = input.fuse().into_future().await;
-            match first.as_ref().and_then(|first| self.voter_logs.respond(self.target, first)) {
+            match first.as_ref().and_then(|first| self.network.voter_logs.respond(self.target, first)) {
                 Some(response) => Ok(stream::iter([Ok(response)]).boxed()),
                 None => self.send_appends(stream::iter(first).chain(rest), option).await,
             }
@@ -358,7 +338,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if self.member.is_witness() {
             return Err(adapter::unreachable());
         }
-        if self.log.elections.is_pausing(self.peers.contacts.timers()) {
+        if self.network.log.elections.is_pausing(self.network.peers.contacts.timers()) {
             return Err(PeerError::Refused("not sent: the last election may still succeed".into()).into());
         }
         self.ask_for_vote(Request::PreVote(rpc.into()), option.hard_ttl()).await
@@ -373,7 +353,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let send = async {
             let Some(witness) = self.witness() else {
-                return snapshot_transfer::send(self, &self.outgoing, vote, &snapshot).await;
+                return snapshot_transfer::send(self, &self.network.outgoing, vote, &snapshot).await;
             };
             // The wait can be long, and must not keep the file.
             let last = snapshot.meta.last_log_id;
@@ -393,12 +373,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.lease.end(*request.from_leader());
+        self.network.lease.end(*request.from_leader());
         if self.member.is_witness() {
             return Ok(Ok(()));
         }
         // `leader_transfer` has waited already, unless it was cancelled or openraft began this transfer.
-        let _pause = self.lease.grants.pause().await;
+        let _pause = self.network.lease.grants.pause().await;
         let request = Request::TransferLeader {
             from: *request.from_leader(),
             to: *request.to_node_id(),
@@ -408,7 +388,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         if matches!(response, Err(PeerError::Call(CallError::NoAnswer { .. }))) {
             // The connection may have been dead, and a transfer can't be cancelled. Repeating the request is harmless.
             let member = self.member();
-            response = self.peers.call_fresh(self.target, &member, Channel::Control, &request, option.hard_ttl()).await;
+            response = self
+                .network
+                .peers
+                .call_fresh(self.target, &member, Channel::Control, &request, option.hard_ttl())
+                .await;
         }
         match response? {
             Response::TransferLeader(Ok(())) => Ok(Ok(())),

@@ -131,7 +131,7 @@ where
         let at = clock::now();
         let prev = request.prev_log_id;
         let last = last_of(&request);
-        let pending = self.client.acknowledged.begin_append(self.client.target(), request.vote, prev, last);
+        let pending = self.client.network.acknowledged.begin_append(self.client.target(), request.vote, prev, last);
         let request = Request::Append(request);
         let mut pipe = match self.pipe.take() {
             Some(pipe) => pipe,
@@ -163,7 +163,7 @@ where
         }
         self.last_response_at = clock::now();
         self.client.responded(at.elapsed());
-        self.client.acknowledged.record_response(&pending, &response);
+        self.client.network.acknowledged.record_response(&pending, &response);
         if self.sent.is_empty() {
             // Returns the connection to the pool, which discards it if it stays idle for too long.
             self.pipe = None;
@@ -314,7 +314,8 @@ mod tests {
             contacts: Default::default(),
             witness: Default::default(),
         };
-        let outgoing = Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default()));
+        let outgoing =
+            Arc::new(OutgoingTransfers::new(1, LogHolds::default(), TransferMetrics::default(), Default::default()));
         let mut network = NetworkFactory {
             peers,
             outgoing,

@@ -9,14 +9,13 @@ use openraft::raft::SnapshotResponse;
 use tokio::sync::OwnedMutexGuard;
 
 use super::snapshot_transfer::{ALREADY_APPLIED, ReceivedFile, Receiver};
-use crate::host;
-use crate::host::background;
 use crate::host::tasks::spawn_for_request;
+use crate::host::{self, background};
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer, SnapshotPart};
 use crate::raft::peer::server::PeerServer;
 use crate::raft::rollback::findings::Action;
 use crate::raft::store::membership::as_openraft;
-use crate::raft::store::state_store::StateStore;
+use crate::raft::store::state_store::Raft;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::replica::preload::PreloadOutcome;
 use crate::replica::snapshot_store::{Fingerprint, SnapshotStore};
@@ -27,7 +26,7 @@ impl PeerServer {
     /// Whether this node has already applied all entries that the offered snapshot covers.
     fn has_applied(&self, offer: &SnapshotOffer) -> bool {
         let offered = offer.meta.last_log_id.map(LogPosition::from);
-        self.state.applied().borrow().position >= offered
+        self.node.state.applied().borrow().position >= offered
     }
 
     pub(in crate::raft) async fn begin_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
@@ -51,7 +50,7 @@ impl PeerServer {
     }
 
     fn check_space(&self, receiver: &mut Receiver, offer: &SnapshotOffer) -> io::Result<()> {
-        let snapshots = &self.state.snapshots;
+        let snapshots = &self.node.state.snapshots;
         // No reserve covers two downloads. The refill installs its own if this node's log does not reach it.
         if snapshots.refill_path().exists() {
             return Err(io::Error::other("this member is being refilled"));
@@ -59,17 +58,17 @@ impl PeerServer {
         // The space that the load has taken so far must not be demanded again. Each part checks the disk reserve.
         let fits = receiver.is_receiving(offer)
             || !receiver.is_paused()
-                && !self.state.integrity.is_unloaded()
+                && !self.node.state.integrity.is_unloaded()
                 && snapshots.disk.check_incoming(snapshots.dir(), offer.file_bytes).is_ok();
         if !fits && receiver.abort_preload() {
             return Err(io::Error::other("this member is freeing the disk space of an earlier transfer"));
         }
-        self.leadership.note_disk_check(if fits { Ok(()) } else { Err(reject(snapshots, offer.meta.last_log_id)) })
+        self.node.disk_rejections.note_check(if fits { Ok(()) } else { Err(reject(snapshots, offer.meta.last_log_id)) })
     }
 
     pub(in crate::raft) async fn receive_part(&self, part: SnapshotPart) -> io::Result<Response> {
-        self.leadership.heard();
-        let snapshots = &self.state.snapshots;
+        self.node.heard_leader();
+        let snapshots = &self.node.state.snapshots;
         let mut receiver = self.receiver.lock().await;
         if (receiver.is_out_of_space() || snapshots.disk.check_snapshot(snapshots.dir(), 0).is_err())
             && let Some(offer) = receiver.offer()
@@ -84,7 +83,7 @@ impl PeerServer {
     /// this node may have reached that state through entries that are applied but not yet flushed.
     pub(in crate::raft) async fn install_snapshot(&self, offer: SnapshotOffer) -> io::Result<Response> {
         let response = self.adopt_snapshot(offer).await?;
-        self.log.sync().await.map_err(io::Error::other)?;
+        self.node.log.sync().await.map_err(io::Error::other)?;
         Ok(Response::SnapshotInstalled(response))
     }
 
@@ -93,11 +92,11 @@ impl PeerServer {
         // Held throughout, so that a second transfer waits for this installation and then finds the snapshot applied.
         let mut receiver = Arc::clone(&self.receiver).lock_owned().await;
         if self.has_applied(&offer) {
-            let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;
+            let vote = self.node.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(io::Error::other)?;
             return Ok(SnapshotResponse::new(vote));
         }
-        let raft = self.raft.clone();
-        let snapshots = Arc::clone(&self.state.snapshots);
+        let raft = self.node.raft.clone();
+        let snapshots = Arc::clone(&self.node.state.snapshots);
         self.run_installation(async move {
             let file = receiver.end(&offer).await.map_err(io::Error::other)?;
             install(raft, snapshots, receiver, file, (offer.vote, offer.meta.last_log_id)).await
@@ -107,10 +106,9 @@ impl PeerServer {
 
     /// The newest leader or candidate that another member knows, if it responds.
     pub(in crate::raft) async fn leader_known_to(&self, id: NodeId) -> Option<LeaderId> {
-        let member = self.leadership.roster().members.remove(&id)?;
-        let timeout = self.read_index.timers.election_max;
-        let call =
-            self.read_index.peers.call_located(id, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
+        let member = self.node.leadership.roster().members.remove(&id)?;
+        let timeout = self.node.timers.election_max;
+        let call = self.node.peers.call_located(id, &member, Channel::Heartbeat, &Request::LeadershipStatus, timeout);
         match call.await {
             Ok(Response::LeadershipStatus(status)) => Some(status.vote.leader_id),
             _ => None,
@@ -120,20 +118,20 @@ impl PeerServer {
     /// The vote of this node's leader, if that leader could have sent a snapshot that ends at `last`, and this node has
     /// not committed that entry. No leader after `committed_by` has committed the snapshot.
     pub(in crate::raft) fn vote_for_install(&self, last: LogId, committed_by: Option<LeaderId>) -> Option<Vote> {
-        let vote = self.leadership.vote();
-        let may_follow = !self.leadership.findings.forbids(Action::Follow);
-        let is_follower = vote.committed && vote.leader_id.node_id != self.me && may_follow;
+        let vote = self.node.leadership.vote();
+        let may_follow = !self.node.leadership.findings.forbids(Action::Follow);
+        let is_follower = vote.committed && vote.leader_id.node_id != self.node.peers.me && may_follow;
         // A leader has all that was committed before it. It may lack an old entry that a later leader has committed.
         let is_older = last.leader_id < vote.leader_id && committed_by.is_some_and(|leader| leader <= vote.leader_id);
         let has_entry = last.leader_id == vote.leader_id || is_older;
-        (is_follower && has_entry && self.log.committed() < Some(last.into())).then_some(vote)
+        (is_follower && has_entry && self.node.log.committed() < Some(last.into())).then_some(vote)
     }
 
     /// Installs the file of a refill, as if the leader of `vote` had sent it. Raft ignores it if the vote is outdated.
     pub(in crate::raft) async fn install_refill(&self, sha256: [u8; 32], vote: Vote, last: LogId) -> io::Result<()> {
         let mut receiver = Arc::clone(&self.receiver).lock_owned().await;
-        let raft = self.raft.clone();
-        let snapshots = Arc::clone(&self.state.snapshots);
+        let raft = self.node.raft.clone();
+        let snapshots = Arc::clone(&self.node.state.snapshots);
         self.run_installation(async move {
             let file = receiver.load_file(snapshots.refill_path(), sha256).await?;
             install(raft, snapshots, receiver, file, (vote, Some(last))).await.map(drop)
@@ -165,7 +163,7 @@ fn reject(snapshots: &SnapshotStore, last: Option<LogId>) -> io::Error {
 }
 
 async fn install(
-    raft: openraft::Raft<TypeConfig, StateStore>,
+    raft: Raft,
     snapshots: Arc<SnapshotStore>,
     mut receiver: OwnedMutexGuard<Receiver>,
     file: ReceivedFile,

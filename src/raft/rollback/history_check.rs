@@ -68,7 +68,7 @@ impl PeerServer {
     }
 
     fn last_applied(&self) -> Option<LogId> {
-        self.state.applied().borrow().position.map(LogId::from)
+        self.node.state.applied().borrow().position.map(LogId::from)
     }
 
     /// Records that the leader's log matches this node's up to `last`.
@@ -83,10 +83,10 @@ impl PeerServer {
     pub(in crate::raft) async fn check_history(&self, request: &mut Request) -> io::Result<Option<Response>> {
         if let Request::Append(rpc) = request {
             let sender = rpc.vote.leader_id;
-            let own_vote = self.leadership.vote().leader_id;
+            let own_vote = self.node.leadership.vote().leader_id;
             rpc.leader_commit.take_if(|commit| !is_trusted(*commit, sender, own_vote));
         }
-        let mut known = self.leadership.findings.fork();
+        let mut known = self.node.leadership.findings.fork();
         let has_won = |fork: &Fork| self.last_applied().is_some_and(|applied| applied.leader_id > fork.leader);
         if known.take_if(|fork| !fork.is_id_reused && has_won(fork)).is_some() {
             self.set_fork(None).await;
@@ -104,7 +104,7 @@ impl PeerServer {
         }
         let missing = self.find_missing(prev, entries).await.map(LogPosition::from);
         let Some(entry) = missing.into_iter().chain(known.map(|fork| fork.entry)).min() else { return Ok(None) };
-        let own = self.raft.with_raft_state(|state| (state.vote_ref().leader_id, state.log_ids.last().copied()));
+        let own = self.node.raft.with_raft_state(|state| (state.vote_ref().leader_id, state.log_ids.last().copied()));
         let (own_vote, own_last) = own.await.map_err(io::Error::other)?;
         // A deposed leader may lack an entry that its successor has committed. Raft rejects it.
         if leader < own_vote {
@@ -127,7 +127,7 @@ impl PeerServer {
         }
         let Some(sent) = sent else { return Ok(None) };
         // If the entry was purged here, only its id is left to compare.
-        let own = self.log.read(entry.index, entry.index.next(), 1).await.unwrap_or_default();
+        let own = self.node.log.read(entry.index, entry.index.next(), 1).await.unwrap_or_default();
         if sent.log_id != entry.into() || own.first().map_or(is_id_reused, |own| !has_same_content(own, sent)) {
             return Err(rejection(entry));
         }
@@ -145,9 +145,9 @@ impl PeerServer {
         }
         // Only a resent entry causes a read.
         let from = entries.first()?.log_id.index;
-        let last = self.raft.metrics().borrow_watched().last_log_index.filter(|last| *last >= from)?;
+        let last = self.node.raft.metrics().borrow_watched().last_log_index.filter(|last| *last >= from)?;
         let to = (last + 1).min(from + entries.len() as u64);
-        let own = self.log.read(LogIndex::new(from), LogIndex::new(to), READ_BYTES_MAX).await.ok()?;
+        let own = self.node.log.read(LogIndex::new(from), LogIndex::new(to), READ_BYTES_MAX).await.ok()?;
         let is_missing = |own: &&Entry| match entries.get((own.log_id.index - from) as usize) {
             Some(sent) if sent.log_id == own.log_id => !has_same_content(own, sent),
             sent => sent.is_some() && own.log_id.index <= applied.index,
@@ -156,9 +156,9 @@ impl PeerServer {
     }
 
     async fn set_fork(&self, fork: Option<Fork>) {
-        let findings = &self.leadership.findings;
+        let findings = &self.node.leadership.findings;
         findings.set_fork(fork);
-        self.leadership.announce_change();
+        self.node.leadership.announce_change();
         findings.save_fork().await;
     }
 }

@@ -27,13 +27,9 @@ use openraft::{EntryPayload, RaftSnapshotBuilder as _};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-pub use self::access::AppliedTo;
 use self::access::Publisher;
-pub(in crate::raft) use self::access::StateAccess;
 use self::snapshot_builder::{SnapshotBuilder, SnapshotGuard};
 use super::membership::{as_openraft, decode_membership, encode_membership};
-use crate::clock;
-use crate::host;
 use crate::raft::early_commit::outcomes::{AwaitedOutcomes, Delivery};
 use crate::raft::log_store::{DeferredReader, Origins};
 use crate::raft::types::{ApplyReply, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -50,6 +46,13 @@ use crate::state::command::Command;
 use crate::state::{Applied, Batch, INLINE_COST_MAX, Outcome, StateConfig, StateMachine, StateReader, WriteBacklog};
 use crate::storage::{self, CorruptValue, Engine};
 use crate::types::LogPosition;
+use crate::{clock, host};
+
+pub use self::access::AppliedTo;
+pub(in crate::raft) use self::access::StateAccess;
+
+/// The handle of openraft's tasks.
+pub(in crate::raft) type Raft = openraft::Raft<TypeConfig, StateStore>;
 
 /// The single writer of the state.
 pub(in crate::raft) struct StateStore {

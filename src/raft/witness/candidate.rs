@@ -12,7 +12,8 @@ use super::record::Record;
 use super::rollback::LocalState;
 use super::series::{Series, Version};
 use crate::raft::config::TICK;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
+use crate::raft::election::failover::wins_pre_vote;
 use crate::raft::leadership::Leader;
 use crate::raft::membership::quorum::{is_voter, voters};
 use crate::raft::rollback::findings::{Action, Rollback};
@@ -20,7 +21,7 @@ use crate::raft::types::{LeaderId, LogId, Vote};
 use crate::types::{NodeId, Term};
 
 pub(super) struct Candidate<'a> {
-    pub(super) node: &'a Failover,
+    pub(super) node: &'a RaftContext,
     pub(super) witness: NodeId,
     pub(super) series: &'a Series,
 }
@@ -34,7 +35,7 @@ struct LeaderlessPeriod {
 }
 
 /// Moves this node to a later term, as a vote request would. The vote names no member, so it elects none.
-pub(super) async fn adopt_term(node: &Failover, term: Term) {
+pub(super) async fn adopt_term(node: &RaftContext, term: Term) {
     let vote = Vote::new(term, NodeId::ZERO);
     let last_log_id = Some(LogId { leader_id: vote.leader_id, index: 0 });
     // A transfer makes openraft ignore the current leader. The calls fail only if Raft has stopped.
@@ -42,7 +43,7 @@ pub(super) async fn adopt_term(node: &Failover, term: Term) {
     let _ = node.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from }).await;
 }
 
-fn local_state(node: &Failover) -> LocalState {
+fn local_state(node: &RaftContext) -> LocalState {
     LocalState {
         me: node.peers.me,
         term: node.log.voted_in().unwrap_or_default(),
@@ -52,7 +53,7 @@ fn local_state(node: &Failover) -> LocalState {
 }
 
 /// Whether this member reaches the store, could expect the witness's vote by itself, and shows no sign of a rollback.
-pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
+pub(in crate::raft) fn has_witness_vote(node: &RaftContext) -> bool {
     let state = &node.peers.witness;
     let series = state.series.lock().1.upgrade().filter(|series| series.report().is_reachable());
     let Some(Version { record, .. }) = series.and_then(|series| series.cached()) else { return false };
@@ -63,7 +64,7 @@ pub(in crate::raft) fn has_witness_vote(node: &Failover) -> bool {
 }
 
 /// Whether this record or an earlier one shows that this member has lost data, which it has not received again.
-pub(super) fn is_rolled_back(node: &Failover, record: &Record) -> bool {
+pub(super) fn is_rolled_back(node: &RaftContext, record: &Record) -> bool {
     let local = local_state(node);
     let is_ignored = record.floor.is_some_and(|floor| node.peers.witness.ignores(floor));
     let found = if is_ignored { None } else { Rollback::find(record, &local) };
@@ -100,12 +101,12 @@ impl Candidate<'_> {
     }
 
     fn needs_leader(&self) -> bool {
-        let Failover { leadership, timers, peers, .. } = self.node;
+        let RaftContext { leadership, timers, peers, .. } = self.node;
         // A member that can't call the leader is cut off, but that leader still serves its own site.
         leadership.live_leader(timers.failover_silence()) == Leader::None
             && is_voter(&leadership.membership(), peers.me)
             && self.node.may_campaign.load(Ordering::Relaxed)
-            && !leadership.rejects_data()
+            && !self.node.rejects_data()
     }
 
     fn may_ask(&self, Version { record, seen_at, .. }: &Version, period: LeaderlessPeriod) -> bool {
@@ -154,7 +155,7 @@ impl Candidate<'_> {
         let known = self.series.cached()?.record;
         // The write deposes an engaged leader, so a replica must agree that there is none.
         let trusted = if known.trusts(node.peers.me) { [node.peers.me].into() } else { self.intact_replicas(&known) };
-        node.wins_pre_vote(vote, None, Some((self.witness, &trusted))).await.then_some(())?;
+        wins_pre_vote(node, vote, None, Some((self.witness, &trusted))).await.then_some(())?;
         let newest = self.series.read().await.ok().filter(|newest| self.may_ask(newest, period))?;
         (newest.record.replicas == known.replicas).then_some(())?;
         let candidate = LeaderId { term: vote.leader_id.term.next(), node_id: node.peers.me };

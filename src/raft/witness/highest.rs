@@ -12,7 +12,7 @@ use futures::future::join_all;
 use super::series::Series;
 use crate::host;
 use crate::raft::config::TICK;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::membership::quorum::voters;
 use crate::raft::peer::messages::{Request, Response};
 use crate::transport::Channel;
@@ -58,7 +58,7 @@ pub(super) async fn keep_saved(dir: &Path, folder: &str, series: &Series, mut sa
     }
 }
 
-pub(super) async fn exchange(node: &Failover, witness: NodeId, series: &Series) {
+pub(super) async fn exchange(node: &RaftContext, witness: NodeId, series: &Series) {
     loop {
         let membership = node.leadership.membership();
         let mut calls = Vec::new();
@@ -70,7 +70,7 @@ pub(super) async fn exchange(node: &Failover, witness: NodeId, series: &Series) 
     }
 }
 
-async fn ask(node: &Failover, witness: NodeId, id: NodeId, member: &Member) -> Option<u64> {
+async fn ask(node: &RaftContext, witness: NodeId, id: NodeId, member: &Member) -> Option<u64> {
     let timeout = node.peers.contacts.call_timeout(id);
     match node.peers.call_located(id, member, Channel::Control, &Request::WitnessHighest(witness), timeout).await {
         Ok(Response::WitnessHighest(number)) => Some(number),

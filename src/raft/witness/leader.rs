@@ -15,7 +15,7 @@ use super::series::{Series, Version};
 use super::state::{Engagement, StopPhase, WitnessState};
 use crate::clock;
 use crate::raft::config::TICK;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::membership::quorum::voters;
 use crate::raft::types::{LeaderId, LogId, TypeConfig, Vote};
 use crate::types::{LogPosition, NodeId};
@@ -24,7 +24,7 @@ use crate::types::{LogPosition, NodeId};
 const FLOOR_INTERVAL: Duration = Duration::from_mins(10);
 
 pub(super) struct WitnessLeader<'a> {
-    pub(super) node: &'a Failover,
+    pub(super) node: &'a RaftContext,
     pub(super) witness: NodeId,
     pub(super) series: &'a Series,
     pub(super) vote: Vote,
@@ -59,7 +59,7 @@ impl WitnessLeader<'_> {
 
     /// Updates the decision at each tick, also while the store is slow.
     async fn track(&self) {
-        let Failover { peers, timers, raft, .. } = self.node;
+        let RaftContext { peers, timers, raft, .. } = self.node;
         let state = self.state();
         let mut has_won_with_witness =
             state.granted_vote.lock().as_ref().is_some_and(|(_, record)| record.vote() == self.vote.leader_id);

@@ -11,7 +11,7 @@ use super::series::Series;
 use super::state::StopPhase;
 use crate::clock;
 use crate::raft::config::TICK;
-use crate::raft::election::failover::Failover;
+use crate::raft::context::RaftContext;
 use crate::raft::leadership::{Leader, Leadership};
 use crate::raft::membership::quorum::is_voter;
 use crate::raft::peer::messages::{Request, Response};
@@ -29,8 +29,8 @@ const AUDIT_DELAY_MAX: Duration = Duration::from_secs(8);
 /// A node that still runs this long after it stepped down is not stopping.
 const STOP_TIME_MAX: Duration = Duration::from_secs(15);
 
-pub(in crate::raft) async fn run(node: Failover) {
-    let node = &node;
+pub(in crate::raft) async fn run(node: Arc<RaftContext>) {
+    let node = &*node;
     let state = &node.peers.witness;
     let Ok(Some(stores)) = state.stores.subscribe().wait_for(Option::is_some).await else { return };
     let current = || WitnessLocation::of(&node.leadership.membership());
@@ -82,7 +82,7 @@ async fn restart_on_change<T: Clone + PartialEq, F: Future<Output = ()>>(
     }
 }
 
-async fn lead(node: &Failover, witness: NodeId, series: &Series) {
+async fn lead(node: &RaftContext, witness: NodeId, series: &Series) {
     let leadership = &node.leadership;
     let own_vote = || {
         let vote = leadership.vote();
@@ -100,7 +100,7 @@ async fn lead(node: &Failover, witness: NodeId, series: &Series) {
 }
 
 /// Keeps the record current for the status, and finds a failure of the store before the witness is needed.
-async fn poll(node: &Failover, series: &Series) {
+async fn poll(node: &RaftContext, series: &Series) {
     loop {
         // An engagement may soon follow a new record, or a time without a leader.
         let is_settled = series.refresh().await.is_ok_and(|newest| newest.seen_at.elapsed() >= POLL_INTERVAL);
@@ -127,7 +127,7 @@ async fn audit(series: &Series) {
     }
 }
 
-async fn announce_stops(node: &Failover) {
+async fn announce_stops(node: &RaftContext) {
     let phase = &node.peers.witness.stop;
     while phase.subscribe().wait_for(|phase| *phase != StopPhase::Running).await.is_ok() {
         let _ = tokio::time::timeout(STOP_TIME_MAX, announce_stop(node)).await;
@@ -136,7 +136,7 @@ async fn announce_stops(node: &Failover) {
 }
 
 /// Keeps asking the leader to do without this node.
-async fn announce_stop(Failover { peers, leadership, timers, .. }: &Failover) {
+async fn announce_stop(RaftContext { peers, leadership, timers, .. }: &RaftContext) {
     let phase = &peers.witness.stop;
     loop {
         let must_wait = match leadership.leader() {

@@ -56,7 +56,7 @@ async fn purged_entries_and_a_diverged_history_have_distinct_errors() {
     let file = node.snapshot(soon(20_000)).await.unwrap();
     until("raft knows the snapshot", || node.status().snapshot() >= file.meta().position).await;
     let at = before[10].position;
-    node.0.raft.trigger().purge_log(at.index.get()).await.unwrap();
+    node.0.node.raft.trigger().purge_log(at.index.get()).await.unwrap();
     until("the log is purged", || node.log_starts_after().is_some_and(|purged| purged >= at)).await;
 
     let end = LogIndex::new(u64::MAX - 1);

@@ -117,7 +117,7 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     }
     cluster.initialize().await;
     let old = cluster.node(1);
-    old.0.raft.trigger().elect(false).await.unwrap();
+    old.0.node.raft.trigger().elect(false).await.unwrap();
     cluster.leader().await;
     cluster.write(1, "before").await;
     let before = old.applied().borrow().position.map(|position| position.index.get());
@@ -135,7 +135,7 @@ async fn delayed_responses_do_not_confirm_a_read_at_a_deposed_leader() {
     .await;
     cluster.isolate(1);
     for id in [2, 3] {
-        cluster.node(id).0.raft.runtime_config().elect(true);
+        cluster.node(id).0.node.raft.runtime_config().elect(true);
     }
     let new = cluster.leader_among(&[2, 3]).await;
     cluster.write(new, "after").await;

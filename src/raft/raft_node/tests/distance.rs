@@ -1,5 +1,7 @@
 //! Tests of early commit, read leases and fast failover. Each test blocks the responses that its feature must not need.
 
+use tokio_util::sync::CancellationToken;
+
 use super::*;
 use crate::raft::election::votes::PROMISE;
 use crate::raft::peer::messages::{Request, Response};

@@ -106,7 +106,8 @@ async fn a_follower_ignores_a_commit_of_another_history_that_a_new_leader_repeat
     cluster.network.heal_all();
     let follower = cluster.node(3);
     let peers = cluster.peers(1);
-    let committed = async || follower.0.raft.with_raft_state(|state| state.local_committed().copied()).await.unwrap();
+    let committed =
+        async || follower.0.node.raft.with_raft_state(|state| state.local_committed().copied()).await.unwrap();
     let shared = committed().await.unwrap();
     let rejected = Vote::new_committed(follower.term().next(), NodeId::new(2)).leader_id;
     let vote = Vote::new_committed(rejected.term.next(), NodeId::new(1));

@@ -10,7 +10,7 @@ const UPDATES_MAX: u32 = 60;
 
 /// The number of times that openraft publishes its metrics within [`WINDOW`].
 async fn updates(node: &RaftNode) -> u32 {
-    let mut metrics = node.0.raft.metrics();
+    let mut metrics = node.0.node.raft.metrics();
     let until = clock::now() + WINDOW;
     let mut updates = 0;
     while tokio::time::timeout_at(until, metrics.changed()).await.is_ok_and(|changed| changed.is_ok()) {

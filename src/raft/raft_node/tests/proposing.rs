@@ -12,7 +12,7 @@ fn is_unknown(result: &Result<Outcome, ProposeError>) -> bool {
 
 /// Entries with commands in the log of a member, whether they are committed or not.
 async fn proposed_entries(node: &RaftNode) -> usize {
-    let entries = node.0.log.read(LogIndex::ZERO, LogIndex::new(u64::MAX), u64::MAX).await.unwrap();
+    let entries = node.0.node.log.read(LogIndex::ZERO, LogIndex::new(u64::MAX), u64::MAX).await.unwrap();
     entries.iter().filter(|entry| matches!(entry.payload, openraft::EntryPayload::Normal(_))).count()
 }
 
@@ -91,7 +91,7 @@ async fn entries_are_not_filled_beyond_their_limits_but_a_large_command_gets_its
         outcome.unwrap().unwrap();
     }
     let last = node.status().last_log_index().unwrap();
-    let entries = node.0.log.read(LogIndex::ZERO, LogIndex::new(last + 1), u64::MAX).await.unwrap();
+    let entries = node.0.node.log.read(LogIndex::ZERO, LogIndex::new(last + 1), u64::MAX).await.unwrap();
     let mut largest = 0;
     let mut most = 0;
     for entry in entries {
@@ -253,7 +253,7 @@ async fn a_learner_waits_for_a_former_leader_only_while_that_one_responds() {
     until("the write has arrived", || cluster.gate(old).calls(Channel::Forward) > 0).await;
     cluster.node(old).transfer_leadership(NodeId::new(new), soon(20_000)).await.unwrap();
 
-    let contacts = &learner.0.server.read_index.peers.contacts;
+    let contacts = &learner.0.node.peers.contacts;
     let is_overdue = || began.elapsed() > cluster.timers.election_max * 2;
     until("the former leader is probed", || is_overdue() && contacts.responds_to_probes(NodeId::new(old))).await;
     assert!(!write.is_finished());
@@ -363,8 +363,8 @@ async fn a_deposed_leader_forwards_writes_while_its_own_rounds_are_stuck() {
     let node = cluster.node(old);
     let entries = Vec::new();
     let heartbeat = openraft::raft::AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
-    node.0.raft.append_entries(heartbeat).await.unwrap().unwrap();
-    let outages = node.0.leadership.outages();
+    node.0.node.raft.append_entries(heartbeat).await.unwrap().unwrap();
+    let outages = node.0.node.leadership.outages();
     until("it follows", || matches!(node.leader(), Leader::Other(..)) && !outages.borrow().lost_quorum).await;
     cluster.network.heal_all();
     cluster.write(old, "forwarded").await;

@@ -1,6 +1,7 @@
 //! Tests that a leader without a quorum steps down and rejects requests, in full and one-way partitions.
 
 use super::*;
+use crate::raft::store::state_store::StateStore;
 
 /// How a leader is cut off.
 #[derive(Debug, Clone, Copy)]
@@ -140,7 +141,7 @@ async fn a_panic_in_raft_is_fatal() {
     }
     let cluster = Cluster::start(1).await;
     let node = cluster.node(cluster.leader().await);
-    node.0.raft.external_request(|_state| panic!("as a broken assertion would")).await.unwrap();
+    node.0.node.raft.external_request(|_state| panic!("as a broken assertion would")).await.unwrap();
     let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
     assert_eq!(reason, "the task 'raft' panicked; see the message above");
 }
@@ -161,7 +162,7 @@ async fn a_panic_in_apply_is_fatal() {
     let last = LogId::from(node.applied().borrow().position.unwrap());
     // The state is now one entry ahead of the log, so the next entry fails an assertion.
     let extra = Entry { log_id: LogId { index: last.index + 1, ..last }, payload: Payload::Blank };
-    let applied = node.0.raft.with_state_machine(move |store: &mut StateStore| {
+    let applied = node.0.node.raft.with_state_machine(move |store: &mut StateStore| {
         Box::pin(async move {
             // Otherwise the store would look for the entry in the log.
             let deferred = store.deferred.take();
@@ -180,7 +181,7 @@ async fn a_panic_in_apply_is_fatal() {
 async fn raft_stopping_before_its_node_is_fatal() {
     let cluster = Cluster::start(1).await;
     let node = cluster.node(1);
-    node.0.raft.shutdown().await.unwrap();
+    node.0.node.raft.shutdown().await.unwrap();
     let reason = tokio::time::timeout(TIMEOUT, node.fatal().raised()).await.unwrap();
     assert!(reason.starts_with("Raft stopped"), "{reason}");
     cluster.stop_all().await;

@@ -208,7 +208,7 @@ async fn a_read_that_waits_for_an_entry_that_never_comes_asks_the_next_leader() 
         let Response::ReadIndex(Ok(index)) = answer else { panic!("{answer:?}") };
         assert_eq!(Some(index.get()), committed.map(|committed| committed + 2));
     }
-    let term = |id: u64| cluster.node(id).0.leadership.term();
+    let term = |id: u64| cluster.node(id).0.node.leadership.term();
     let old_term = term(old);
     cluster.isolate(old);
     // An append may be in flight at the cut. Only a later term rejects it.

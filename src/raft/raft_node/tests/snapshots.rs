@@ -42,7 +42,7 @@ async fn purge(node: &RaftNode, file: &SnapshotHandle) {
     let index = file.meta().position.unwrap().index.get();
     // The file is there a moment before Raft knows of it.
     until("raft knows the snapshot", || node.status().snapshot() >= file.meta().position).await;
-    node.0.raft.trigger().purge_log(index).await.unwrap();
+    node.0.node.raft.trigger().purge_log(index).await.unwrap();
     until("the log is purged", || node.status().purged().is_some_and(|purged| purged.index.get() >= index)).await;
 }
 
@@ -262,7 +262,7 @@ async fn an_idle_node_purges_a_log_that_is_much_larger_than_its_data() {
 
 /// The position of the newest snapshot that a member has.
 fn snapshot_at(cluster: &Cluster, id: u64) -> Option<LogPosition> {
-    cluster.node(id).0.state.snapshots.newest().and_then(|file| file.meta().position)
+    cluster.node(id).0.node.state.snapshots.newest().and_then(|file| file.meta().position)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -506,7 +506,7 @@ async fn the_log_size_triggers_a_snapshot_and_then_a_purge() {
         until("the log is purged by its size", || node.status().purged().is_some()).await;
         // Read in this order, because each position keeps advancing on a lagging member.
         let purged = node.status().purged();
-        let newest = node.0.state.snapshots.newest().unwrap();
+        let newest = node.0.node.state.snapshots.newest().unwrap();
         let applied = node.applied().borrow().position;
         let status = node.status();
         assert!(snapshot::verify(newest.path()).is_ok());

@@ -52,13 +52,14 @@ pub(in crate::raft) struct OutgoingTransfers {
 
 impl OutgoingTransfers {
     /// Transfers that share a bandwidth limit, retain the log that they need with `holds`, and count in `metrics`.
-    pub(in crate::raft) fn new(bytes_per_second: u64, holds: LogHolds, metrics: TransferMetrics) -> Self {
-        Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity: Integrity::default() }
-    }
-
-    /// Sends nothing while this replica is out of service, and logs a warning after sending a disputed one.
-    pub(in crate::raft) fn with_integrity(self, integrity: Integrity) -> Self {
-        Self { integrity, ..self }
+    /// They send nothing while the replica is out of service, and log a warning after sending a disputed one.
+    pub(in crate::raft) fn new(
+        bytes_per_second: u64,
+        holds: LogHolds,
+        metrics: TransferMetrics,
+        integrity: Integrity,
+    ) -> Self {
+        Self { throttle: Throttle::new(bytes_per_second), holds, metrics, integrity }
     }
 }
 

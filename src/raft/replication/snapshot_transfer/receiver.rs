@@ -74,23 +74,24 @@ pub(in crate::raft) struct ReceivedFile {
 }
 
 impl Receiver {
-    /// `last_at_startup` is the last entry that this node had when it started.
-    pub(in crate::raft) fn new(dir: &Path, last_at_startup: Option<LogPosition>, metrics: TransferMetrics) -> Self {
+    /// `last_at_startup` is the last entry that this node had when it started. The `preloader` loads each snapshot
+    /// while it is received.
+    pub(in crate::raft) fn new(
+        dir: &Path,
+        last_at_startup: Option<LogPosition>,
+        metrics: TransferMetrics,
+        preloader: Option<Preloader>,
+    ) -> Self {
         Self {
             dir: dir.to_owned(),
             current: None,
             last_at_startup,
             swept: false,
             metrics,
-            preloader: None,
+            preloader,
             began_at: clock::now(),
             retry_at: clock::now(),
         }
-    }
-
-    /// Loads each snapshot while it is received.
-    pub(in crate::raft) fn with_preloader(self, preloader: Preloader) -> Self {
-        Self { preloader: Some(preloader), ..self }
     }
 
     /// Removes partial snapshots that will not be resumed: those that end no later than `applied`. For files from
@@ -287,7 +288,7 @@ mod tests {
     }
 
     fn receiver(dir: &Path) -> Receiver {
-        Receiver::new(dir, None, TransferMetrics::default())
+        Receiver::new(dir, None, TransferMetrics::default(), None)
     }
 
     #[tokio::test]

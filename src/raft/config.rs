@@ -44,7 +44,6 @@ pub struct Timers {
 
 impl Timers {
     /// Timers for links with this round-trip time.
-    #[must_use]
     pub fn for_rtt(rtt: Duration) -> Self {
         let rtt = rtt.clamp(LAN_RTT, RTT_MAX);
         let election_min = (rtt * ELECTION_PER_RTT).max(ELECTION_MIN);
@@ -143,7 +142,6 @@ impl Timers {
 
     /// How long a leader may be silent before this node stops reporting it as leader. A connected majority has elected
     /// a new one by then.
-    #[must_use]
     pub fn leader_silence(&self) -> Duration {
         self.election_max * SILENCE_ELECTIONS
     }
@@ -155,13 +153,11 @@ impl Timers {
 
     /// The longest measured round-trip time that these timers tolerate. It has a margin of 25 %, because measurements
     /// include the members' processing time.
-    #[must_use]
     pub fn rtt_max(&self) -> Duration {
         self.suitable_rtt() * 5 / 4
     }
 
     /// Whether the timers were derived from a round-trip time above 10 ms. The protocol does not depend on that.
-    #[must_use]
     pub fn far(&self) -> bool {
         self.rtt > LAN_RTT
     }

@@ -62,12 +62,11 @@ pub use read::barrier::BarrierError;
 #[cfg(test)]
 pub(crate) use recover::tests::fixture;
 pub(crate) use recover::{
-    Access, FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster_of, stored_auth_status,
-    survey_except,
+    Access, FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster, stored_auth_status, survey,
 };
 pub use recover::{
     DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
-    begin_snapshot, create_cluster, first_engine, recover, survey,
+    begin_snapshot, first_engine,
 };
 pub use rollback::findings::LostEntries;
 pub(crate) use rollback::markers::disputed_entry;

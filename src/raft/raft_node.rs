@@ -63,7 +63,6 @@ struct Inner {
 
 impl RaftNode {
     /// The handler for RPCs from other members.
-    #[must_use]
     pub fn handler(&self) -> Arc<dyn PeerHandler> {
         self.0.server.clone()
     }
@@ -91,7 +90,6 @@ impl RaftNode {
     }
 
     /// The readings of the members' clocks. As leader, this node uses them to timestamp commands.
-    #[must_use]
     pub fn clocks(&self) -> &Clocks {
         &self.0.node.peers.clocks
     }
@@ -105,81 +103,68 @@ impl RaftNode {
     }
 
     /// An upper bound for the age of the local data, measured on this node's clock alone; `None` if there is none yet.
-    #[must_use]
     pub fn staleness(&self) -> Option<Duration> {
         self.0.barrier.freshness().staleness()
     }
 
     /// A reader of the local state.
-    #[must_use]
     pub fn reader(&self) -> Arc<StateReader> {
         self.0.node.state.reader()
     }
 
     /// Notifies of applied entries.
-    #[must_use]
     pub fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.0.node.state.applied()
     }
 
     /// Notifies of changes to the backup targets.
-    #[must_use]
     pub fn targets(&self) -> latest_value::Receiver<Targets> {
         self.0.node.state.targets()
     }
 
     /// The format level of the cluster, as far as it is applied here.
-    #[must_use]
     pub fn levels(&self) -> latest_value::Receiver<Level> {
         self.0.node.state.levels()
     }
 
     /// The quotas as of their last declaration, count or removal. [`Self::reader`] has the current usage.
-    #[must_use]
     pub fn quotas(&self) -> latest_value::Receiver<Quotas> {
         self.0.node.state.quotas()
     }
 
     /// Notifies of changes to users, roles and tokens.
-    #[must_use]
     pub fn users(&self) -> &latest_value::Receiver<Users> {
         self.0.node.state.users()
     }
 
     /// Notifies of changes to mirrors and feeds.
-    #[must_use]
     pub fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
         self.0.node.state.mirrors()
     }
 
     /// Notifies of changes to internal records, such as leases.
-    #[must_use]
     pub fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
         self.0.node.state.internal_revisions()
     }
 
     /// The leader, as far as this node knows.
-    #[must_use]
     pub fn leader(&self) -> Leader {
         self.0.node.leadership.leader()
     }
 
     /// Like [`Self::leader`], but reports no leader if this node leads without a quorum, or if the leader has been
     /// silent for longer than `silence`.
-    #[must_use]
     pub fn leader_heard(&self, silence: Duration) -> Leader {
         self.0.node.leadership.leader_heard(silence)
     }
 
     /// The current term, at least as recent as the result of [`Self::leader`]. The term in [`Self::status`] may lag
     /// briefly.
-    #[must_use]
     pub fn term(&self) -> Term {
         self.0.node.leadership.term()
     }
 
     /// Whether this node leads, and has a quorum as far as it knows.
-    #[must_use]
     pub fn leads(&self) -> bool {
         self.0.node.leadership.leads()
     }
@@ -195,40 +180,26 @@ impl RaftNode {
     }
 
     /// The newest membership in this node's log.
-    #[must_use]
     pub fn roster(&self) -> Roster {
         self.0.node.leadership.roster()
     }
 
     /// The newest membership that this node knows to be committed.
-    #[must_use]
     pub fn committed_roster(&self) -> Roster {
         self.0.node.leadership.committed_roster()
     }
 
     /// Awaits changes of the leadership and of [`Self::roster`] from now on.
-    #[must_use]
     pub fn changes(&self) -> LeadershipChanges {
         self.0.node.leadership.subscribe()
     }
 
     /// Sets the members and the voters, if this node is the leader and the membership is still the one set at `seen`.
-    /// Waits for the commit until `deadline`.
+    /// Waits for the commit until `deadline`, and returns its position.
     ///
     /// # Errors
     /// [`ChangeError`]. Only after [`ChangeError::Unknown`] may the change still take effect.
     pub async fn change_members(
-        &self,
-        seen: Option<LogPosition>,
-        members: BTreeMap<NodeId, Member>,
-        voters: BTreeSet<NodeId>,
-        deadline: Instant,
-    ) -> Result<(), ChangeError> {
-        self.set_members(seen, members, voters, deadline).await.map(drop)
-    }
-
-    /// As [`Self::change_members`]. Returns the position of the new membership.
-    pub(crate) async fn set_members(
         &self,
         seen: Option<LogPosition>,
         members: BTreeMap<NodeId, Member>,
@@ -267,7 +238,6 @@ impl RaftNode {
     }
 
     /// Raft's state at this moment.
-    #[must_use]
     pub fn status(&self) -> RaftStatus {
         RaftStatus { metrics: self.0.node.raft.metrics().borrow_watched().clone() }
     }
@@ -278,13 +248,11 @@ impl RaftNode {
     }
 
     /// Bytes of the Raft log on disk.
-    #[must_use]
     pub fn log_bytes(&self) -> u64 {
         self.0.node.log.size_on_disk()
     }
 
     /// The number of the log's fsyncs since startup, and their total duration.
-    #[must_use]
     pub fn fsync_totals(&self) -> (u64, Duration) {
         self.0.node.log.syncs()
     }
@@ -310,7 +278,6 @@ impl RaftNode {
     }
 
     /// Bytes of the snapshot files on disk.
-    #[must_use]
     pub fn snapshot_bytes(&self) -> u64 {
         self.0.node.state.snapshots.size_on_disk()
     }
@@ -370,7 +337,6 @@ impl RaftNode {
     }
 
     /// The fatal error, after which this process must exit.
-    #[must_use]
     pub fn fatal(&self) -> &Fatal {
         &self.0.fatal
     }
@@ -396,7 +362,6 @@ impl RaftNode {
     }
 
     /// This node's id.
-    #[must_use]
     pub fn id(&self) -> NodeId {
         self.0.node.peers.me
     }

@@ -114,7 +114,7 @@ impl LogSource for RaftSource {
     }
 
     fn written_bytes(&self) -> u64 {
-        self.raft.log_written_bytes()
+        self.raft.appended_bytes()
     }
 
     async fn entries(

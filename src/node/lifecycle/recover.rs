@@ -179,7 +179,7 @@ impl Survivor {
         verify::check_not_quarantined(data_dir)?;
         let identity = directory.with_log(identity)?;
         let source = DataSource::Member { dir: data_dir.to_owned(), cluster: identity.cluster };
-        let (survey, lost_values) = raft::survey_except(source, None, log.clone()).await?;
+        let (survey, lost_values) = raft::survey(source, None, log.clone()).await?;
         Ok(RecoverySource::Survivor(Box::new(Self {
             directory,
             identity: Some(identity),
@@ -209,8 +209,7 @@ impl Survivor {
         follows_at_once: bool,
     ) -> Result<RecoverySource, RecoverError> {
         let skipped = follows_at_once.then(|| file.to_owned());
-        let (survey, lost_values) =
-            raft::survey_except(DataSource::File(file.to_owned()), skipped, log.clone()).await?;
+        let (survey, lost_values) = raft::survey(DataSource::File(file.to_owned()), skipped, log.clone()).await?;
         let directory = Directory::open(data_dir)?;
         if let Some(swap) = swap::unfinished(data_dir)? {
             return Ok(RecoverySource::Unfinished(UnfinishedRecovery { directory, swap }));

@@ -74,7 +74,7 @@ impl Membership {
             let Ok(_guard) = self.change_lock.try_lock() else { return };
             let deadline = clock::now() + (self.peers.timers.election_max * 2).max(STEP_TIMEOUT_MIN);
             match self.raft().change_members(roster.position, step.members, step.voters, deadline).await {
-                Ok(()) => tracing::info!(why = step.why, "membership changed"),
+                Ok(_) => tracing::info!(why = step.why, "membership changed"),
                 Err(ChangeError::Busy | ChangeError::NotLeader) => {}
                 Err(error) => tracing::warn!(%error, why = step.why, "membership change failed"),
             }

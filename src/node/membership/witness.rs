@@ -76,10 +76,10 @@ impl Membership {
         let mut position = roster.position;
         let replaces = voters != roster.voters;
         if replaces {
-            position = raft.set_members(position, roster.members.clone(), voters, deadline).await?;
+            position = raft.change_members(position, roster.members.clone(), voters, deadline).await?;
         }
         plan.members.insert(id, location.to_member());
-        outcome.position = match raft.set_members(position, plan.members, plan.voters, deadline).await {
+        outcome.position = match raft.change_members(position, plan.members, plan.voters, deadline).await {
             Err(error) if replaces => {
                 return Err(MemberError::Unknown(format!("the old witness was removed, and then {error}")));
             }

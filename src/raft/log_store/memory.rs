@@ -99,13 +99,11 @@ impl Eq for MemoryLog {}
 
 impl MemoryLog {
     /// A new log whose flushes complete immediately.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// A new log whose flushes wait for [`Self::complete`]. It collects its records for [`Self::take_records`].
-    #[must_use]
     pub fn held() -> Self {
         let log = Self::default();
         {
@@ -127,7 +125,6 @@ impl MemoryLog {
     }
 
     /// The number of pending flushes.
-    #[must_use]
     pub fn orders(&self) -> usize {
         self.0.lock().pending.len()
     }
@@ -175,7 +172,6 @@ impl MemoryLog {
 
     /// The number of records that a crash may keep or lose: those submitted to the writer but not synced. A crash
     /// always loses records that were not submitted.
-    #[must_use]
     pub fn unsynced(&self) -> usize {
         self.0.lock().submitted()
     }
@@ -198,7 +194,6 @@ impl MemoryLog {
     }
 
     /// The records written since the last call, in order.
-    #[must_use]
     pub fn take_records(&self) -> Vec<LogRecord> {
         self.0.lock().watched.as_mut().map(std::mem::take).unwrap_or_default()
     }
@@ -218,7 +213,6 @@ impl MemoryLog {
     }
 
     /// Whether this entry, or a purge mark that covers it, would survive a power cut.
-    #[must_use]
     pub fn durably_holds(&self, position: LogPosition) -> bool {
         let medium = self.0.lock();
         let entry = medium.durable.entries.get(&position.index.get());
@@ -227,7 +221,6 @@ impl MemoryLog {
     }
 
     /// The vote that a power cut would leave.
-    #[must_use]
     pub fn durable_vote(&self) -> Option<Vote> {
         self.0.lock().durable.marks.vote
     }
@@ -305,7 +298,6 @@ impl MemoryLog {
     }
 
     /// The bytes that the entries would take on a disk.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.0.lock().visible.bytes
     }

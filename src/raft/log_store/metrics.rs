@@ -40,7 +40,6 @@ pub struct FlushTime(Arc<AtomicU64>);
 
 impl FlushTime {
     /// The current average; zero before the first flush.
-    #[must_use]
     pub fn get(&self) -> Duration {
         Duration::from_micros(self.0.load(Ordering::Relaxed))
     }

@@ -114,6 +114,10 @@ pub const LOG_CHUNK_EXTENSION: &str = "wal";
 /// Bytes that may queue for the writer before an append blocks.
 const QUEUE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
+/// How long the writer waits for more writes before an fdatasync (group commit). With zero, it would not even batch
+/// writes that are already queued. A wait of a few microseconds ends before the thread goes to sleep.
+const FLUSH_WAIT: Duration = Duration::from_micros(2);
+
 /// Bytes read at once when a chunk is replayed.
 const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
 
@@ -126,9 +130,6 @@ pub struct LogConfig {
     pub cache_bytes: u64,
     /// Entries cached in memory, in addition to those of the open chunk.
     pub cache_entries: usize,
-    /// How long the writer waits for more writes before an fdatasync (group commit). With zero, it does not even batch
-    /// writes that are already queued. A wait of a few microseconds ends before the thread goes to sleep.
-    pub flush_wait: Duration,
     /// Where the log is stored.
     pub medium: LogMedium,
 }
@@ -149,7 +150,6 @@ impl Default for LogConfig {
             chunk_bytes: 64 * 1024 * 1024,
             cache_bytes: 64 * 1024 * 1024,
             cache_entries: 65_536,
-            flush_wait: Duration::from_micros(2),
             medium: LogMedium::Disk,
         }
     }
@@ -224,7 +224,6 @@ impl LogError {
     }
 
     /// Whether data that may have been acknowledged is corrupt, as opposed to a fault of the machine or the request.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Damaged { .. } | Self::LostEnd(_))
     }
@@ -342,13 +341,11 @@ impl LogStore {
     }
 
     /// Whether the directory had no log. A node must not start if its identity file says that there should be one.
-    #[must_use]
     pub fn created(&self) -> bool {
         self.inner.created
     }
 
     /// Notifies when the log can no longer be written, with the reason. The process must then exit.
-    #[must_use]
     pub fn fatal(&self) -> Fatal {
         self.inner.context.fatal.subscribe()
     }
@@ -369,7 +366,6 @@ impl LogStore {
     }
 
     /// The metrics.
-    #[must_use]
     pub fn metrics(&self) -> &LogMetrics {
         &self.inner.context.metrics
     }
@@ -381,20 +377,17 @@ impl LogStore {
     }
 
     /// The number of fsyncs since the log was opened, and their total duration.
-    #[must_use]
     pub fn syncs(&self) -> (u64, Duration) {
         let flush = self.inner.wal.read().log.stats();
         (flush.syncs, Duration::from_micros(flush.sync_us))
     }
 
     /// Bytes of all chunks, including those that are about to be removed.
-    #[must_use]
     pub fn size_on_disk(&self) -> u64 {
         self.inner.wal.read().log.size_on_disk()
     }
 
     /// The last entry, or the purge mark if no entry follows it.
-    #[must_use]
     pub fn last(&self) -> Option<LogPosition> {
         self.inner.wal.read().log.marks().last
     }
@@ -409,7 +402,6 @@ impl LogStore {
     }
 
     /// The last entry that was purged.
-    #[must_use]
     pub fn purged(&self) -> Option<LogPosition> {
         self.inner.wal.read().log.marks().purged
     }
@@ -426,7 +418,6 @@ impl LogStore {
     }
 
     /// The committed mark; may lag behind what openraft knows.
-    #[must_use]
     pub fn committed(&self) -> Option<LogPosition> {
         self.inner.wal.read().log.marks().committed
     }
@@ -497,7 +488,7 @@ fn open_on_disk(
 }
 
 /// Runs `start` so that the threads it spawns have minimal timer slack. Linux would otherwise add 50 µs to
-/// [`LogConfig::flush_wait`], and so to each write.
+/// [`FLUSH_WAIT`], and so to each write.
 fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::set_current_timer_slack(Some(std::num::NonZeroU64::MIN));
@@ -528,7 +519,7 @@ fn raft_config(dir: &Path, config: &LogConfig) -> Result<raft_log::Config, LogEr
         chunk_max_size: Some(usize::try_from(config.chunk_bytes).unwrap_or(usize::MAX)),
         // `scan` has already truncated a torn tail. Any other incomplete record is corruption.
         truncate_incomplete_record: Some(false),
-        flush_batch_wait: Some(config.flush_wait),
+        flush_batch_wait: Some(FLUSH_WAIT),
         flush_batch_max_items: None,
         flush_queue_max_bytes: Some(QUEUE_BYTES_MAX),
     };

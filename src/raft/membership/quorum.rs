@@ -65,7 +65,6 @@ impl Roster {
     }
 
     /// Whether no membership change is in progress: this membership is committed and not joint.
-    #[must_use]
     pub fn is_settled(&self) -> bool {
         self.committed && self.leaving_voters.is_none()
     }

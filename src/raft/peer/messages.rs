@@ -438,7 +438,6 @@ pub(in crate::raft) fn decode_response(bytes: &[u8]) -> Result<Response, Message
 
 /// The leader or candidate that a member has accepted with this response, if any. For tests that observe the members'
 /// responses.
-#[must_use]
 pub fn vote_given(request: &[u8], response: &[u8]) -> Option<Vote> {
     let (_, request): (Envelope, Request) = decode(request).ok()?;
     match (request, decode_response(response).ok()?) {

@@ -77,7 +77,6 @@ impl RaftNode {
     }
 
     /// The last entry that was removed from the log.
-    #[must_use]
     pub fn log_starts_after(&self) -> Option<LogPosition> {
         self.0.node.log.purged()
     }
@@ -85,12 +84,6 @@ impl RaftNode {
     /// The log files that the next start needs.
     pub(crate) fn log_files(&self) -> Vec<std::path::PathBuf> {
         self.0.node.log.needed_files()
-    }
-
-    /// Bytes of the entries appended to the log since startup.
-    #[must_use]
-    pub fn log_written_bytes(&self) -> u64 {
-        self.0.node.log.metrics().appended_bytes.get()
     }
 
     /// Retains the log after this index for the archive, up to a limit; `None` if nothing is to be archived. Until the

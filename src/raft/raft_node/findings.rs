@@ -34,7 +34,6 @@ impl RaftNode {
     }
 
     /// Current members that lost entries which they had acknowledged to this node as leader, since it started.
-    #[must_use]
     pub fn lost_entries(&self) -> Vec<LostEntries> {
         let lost = self.findings().lost_entries();
         if lost.is_empty() {

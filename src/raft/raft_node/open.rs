@@ -78,7 +78,6 @@ pub enum OpenError {
 
 impl OpenError {
     /// Whether the cause is corrupt data or a failed machine, as opposed to a usage error.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),
@@ -100,7 +99,6 @@ impl OpenError {
     }
 
     /// Whether data that this node had acknowledged is permanently lost from its disk.
-    #[must_use]
     pub fn is_loss(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),
@@ -124,21 +122,12 @@ pub struct RaftIdentity {
 
 impl RaftNode {
     /// Opens the log, the snapshots and the state, replays committed entries, and starts Raft. The log must already
-    /// exist ([`LogStore::open`]), because a missing log means lost votes.
+    /// exist ([`LogStore::open`]), because a missing log means lost votes. `serving` is the runtime that requests
+    /// come from, if it is not the current one.
     ///
     /// # Errors
     /// [`OpenError`].
-    pub async fn open(
-        config: &RaftConfig,
-        identity: RaftIdentity,
-        metrics: &Metrics,
-        fatal: Fatal,
-    ) -> Result<Self, OpenError> {
-        Self::open_for(None, config, identity, metrics, fatal).await
-    }
-
-    /// As [`Self::open`]. `serving` is the runtime that requests come from, if it is not the current one.
-    pub(crate) async fn open_for(
+    pub(crate) async fn open(
         serving: Option<tokio::runtime::Handle>,
         config: &RaftConfig,
         identity: RaftIdentity,

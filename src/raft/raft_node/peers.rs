@@ -18,7 +18,6 @@ impl RaftNode {
     }
 
     /// Describes which member has recently rejected this node's messages, and why; `None` if none has.
-    #[must_use]
     pub fn refusal(&self) -> Option<String> {
         self.0.server.refusals.recent()
     }

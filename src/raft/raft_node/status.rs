@@ -32,7 +32,6 @@ pub enum RaftRole {
 
 impl RaftStatus {
     /// This node's role.
-    #[must_use]
     pub fn role(&self) -> RaftRole {
         match self.metrics.state {
             ServerState::Leader => RaftRole::Leader,
@@ -44,43 +43,36 @@ impl RaftStatus {
     }
 
     /// The current term.
-    #[must_use]
     pub fn term(&self) -> Term {
         self.metrics.current_term
     }
 
     /// The leader this node knows.
-    #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.metrics.current_leader
     }
 
     /// Index of the last log entry.
-    #[must_use]
     pub fn last_log_index(&self) -> Option<u64> {
         self.metrics.last_log_index
     }
 
     /// The last entry known to be committed.
-    #[must_use]
     pub fn committed(&self) -> Option<LogPosition> {
         self.metrics.local_committed.map(Into::into)
     }
 
     /// The last entry covered by a snapshot.
-    #[must_use]
     pub fn snapshot(&self) -> Option<LogPosition> {
         self.metrics.snapshot.map(Into::into)
     }
 
     /// The last entry removed from the log.
-    #[must_use]
     pub fn purged(&self) -> Option<LogPosition> {
         self.metrics.purged.map(Into::into)
     }
 
     /// Every member: its id, its details, and whether it is a voter.
-    #[must_use]
     pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
         let membership = self.metrics.membership_config.membership();
         let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -90,13 +82,11 @@ impl RaftStatus {
     }
 
     /// The last entry known to be replicated to a member; `None` unless this node is the leader.
-    #[must_use]
     pub fn matched(&self, id: NodeId) -> Option<LogPosition> {
         self.metrics.replication.as_ref()?.get(&id)?.map(Into::into)
     }
 
     /// The time since a member last responded; `None` if it never has, or this node is not the leader.
-    #[must_use]
     pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
         self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())
     }

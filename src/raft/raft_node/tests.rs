@@ -259,7 +259,7 @@ impl Cluster {
     async fn open_as(&mut self, id: u64, config: RaftConfig, transport: Arc<dyn Transport>) {
         let identity = RaftIdentity { cluster: CLUSTER, me: NodeId::new(id), zone: address(id), transport };
         drop(LogStore::open(&config.data_dir.join("log"), config.log.clone()).unwrap());
-        let node = RaftNode::open(&config, identity, &Metrics::new(), Fatal::default()).await.unwrap();
+        let node = RaftNode::open(None, &config, identity, &Metrics::new(), Fatal::default()).await.unwrap();
         // Nothing is archived here.
         node.retain_log_after(None);
         let gate = CallGate {

@@ -50,24 +50,6 @@ const DRAFT: &str = "new.snapshot.tmp";
 /// The page cache of the state store during the build, in bytes, on top of the engine's minimum memory.
 const ENGINE_CACHE_BYTES: usize = 64 * 1024 * 1024;
 
-/// Creates `log/`, `snapshots/` and `state/` in the empty directory `into`, from the surveyed data. Revisions continue
-/// `skipped` higher, and history below that is compacted. With 0, both stay unchanged.
-///
-/// Blocks on the disk, for a time proportional to the size of the data.
-///
-/// # Errors
-/// [`RecoverError`]. The source is unchanged.
-pub async fn recover(
-    survey: &Survey,
-    initial_member: &InitialMember,
-    skipped: u64,
-    into: &Path,
-    config: LogConfig,
-) -> Result<Recovered, RecoverError> {
-    let state = RecoveredState::load(survey, survey.last.index, into, true, config.clone()).await?;
-    state.finish(survey.term, initial_member, RevisionBump::By(skipped), into, config).await
-}
-
 /// The old cluster's state, built in the new member's directory.
 pub(crate) struct RecoveredState {
     pub(crate) machine: StateMachine,
@@ -202,27 +184,14 @@ pub fn begin_snapshot(into: &Path) -> Result<Draft, RecoverError> {
 }
 
 /// Creates a member in the directory `into` from a state that was built there in [`first_engine`]. Its oldest records
-/// may be in the snapshot that [`begin_snapshot`] started there. The initial member replaces its membership. If
-/// revisions are bumped, earlier history is compacted.
+/// may be in the snapshot that [`begin_snapshot`] started there. `members` replace its membership, or else the
+/// initial member alone. The others start with empty logs. If revisions are bumped, earlier history is compacted.
 ///
 /// Blocks on the disk, for a time proportional to the size of the data. Drops the machine, which closes its engine.
 ///
 /// # Errors
 /// [`RecoverError`].
-pub async fn create_cluster(
-    machine: StateMachine,
-    draft: Draft,
-    initial_member: &InitialMember,
-    raise: RevisionBump,
-    into: &Path,
-    config: LogConfig,
-) -> Result<Recovered, RecoverError> {
-    let state = RecoveredState::new(machine, draft);
-    state.finish(Term::default(), initial_member, raise, into, config).await
-}
-
-/// Like [`create_cluster`], with these members and whether each votes. The others start with empty logs.
-pub(crate) async fn create_cluster_of(
+pub(crate) async fn create_cluster(
     mut machine: StateMachine,
     draft: Draft,
     initial_member: &InitialMember,

@@ -1,8 +1,8 @@
 //! Recovery from permanent quorum loss: creates a new single-member cluster from the data of one member.
 //!
 //! The input is the log and the snapshot files of a stopped member, or one snapshot file. The state store is only a
-//! checkpoint and is ignored. [`survey`] inspects the input. [`recover`] builds the new member's log, snapshot and
-//! state store in a separate directory:
+//! checkpoint and is ignored. [`survey`] inspects the input. [`RecoveredState`] builds the new member's log, snapshot
+//! and state store in a separate directory:
 //!
 //! - **Every log entry is applied**, even after the committed mark. The mark lags, so any entry on this disk may have
 //!   been acknowledged. Writes that were never acknowledged can therefore take effect, but none that this member has is
@@ -46,13 +46,12 @@ use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallT
 
 pub(crate) use access::Access;
 pub(crate) use auth_status::stored_auth_status;
-pub(crate) use build::{RecoveredState, create_cluster_of};
-pub use build::{begin_snapshot, create_cluster, first_engine, recover};
+pub(crate) use build::{RecoveredState, create_cluster};
+pub use build::{begin_snapshot, first_engine};
 pub(crate) use former_members::FormerMembers;
 pub(crate) use outline::LogOutline;
 pub(crate) use salvage::SalvageReport;
-pub use source::survey;
-pub(crate) use source::survey_except;
+pub(crate) use source::survey;
 
 /// Where the data comes from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +100,6 @@ pub struct Survey {
 impl Survey {
     /// The revision after the last entry, if every command creates one. It is an upper bound, unless the log has a
     /// mirror's writes or skips revisions. Compare [`Self::last`] to find the newer of two copies.
-    #[must_use]
     pub fn revision_max(&self) -> Revision {
         let begun = self.snapshot.as_ref().map_or(0, |file| file.revision.get());
         Revision::new(begun + self.logged.commands)
@@ -238,7 +236,6 @@ pub enum RecoverError {
 
 impl RecoverError {
     /// Whether the data is corrupt, as opposed to a fault of the machine or the request.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),

@@ -35,15 +35,9 @@ pub(super) struct OpenSource {
 
 /// Reads and verifies the whole source, and summarizes its contents.
 ///
-/// # Errors
-/// [`RecoverError`].
-pub async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
-    Ok(survey_except(source, None, config).await?.0)
-}
-
-/// Like [`survey`], but reads only the header of the snapshot file `skipped`. A recovery verifies it while it loads it.
-/// Also returns the snapshot's corrupt values.
-pub(crate) async fn survey_except(
+/// Reads only the header of the snapshot file `skipped`, because a recovery verifies it while it loads it. Also returns
+/// the snapshot's corrupt values.
+pub(crate) async fn survey(
     source: DataSource,
     skipped: Option<PathBuf>,
     config: LogConfig,

@@ -21,6 +21,22 @@ use crate::test_support::files::store_dir;
 use crate::transport::memory::Network;
 use crate::types::{FormerMember, Key};
 
+async fn survey(source: DataSource, config: LogConfig) -> Result<Survey, RecoverError> {
+    Ok(source::survey(source, None, config).await?.0)
+}
+
+/// Builds a member in `into` from all surveyed data, and skips that many revisions.
+async fn recover(
+    survey: &Survey,
+    initial_member: &InitialMember,
+    skipped: u64,
+    into: &Path,
+    config: LogConfig,
+) -> Result<Recovered, RecoverError> {
+    let state = RecoveredState::load(survey, survey.last.index, into, true, config.clone()).await?;
+    state.finish(survey.term, initial_member, RevisionBump::By(skipped), into, config).await
+}
+
 const NEW: ClusterId = ClusterId::new(8);
 
 /// How long anything may take before a test fails.
@@ -51,7 +67,7 @@ async fn recover_new(survey: &Survey, skipped: u64) -> (TempDir, Recovered) {
 async fn open(dir: &Path, cluster: ClusterId) -> Result<RaftNode, OpenError> {
     let transport = Arc::new(Network::new().endpoint("n3"));
     let identity = RaftIdentity { cluster, me: NodeId::new(3), zone: String::new(), transport };
-    RaftNode::open(&RaftConfig::small(dir), identity, &Metrics::new(), Fatal::default()).await
+    RaftNode::open(None, &RaftConfig::small(dir), identity, &Metrics::new(), Fatal::default()).await
 }
 
 /// Asserts that the node serves alone, has every key up to `last`, and accepts writes.
@@ -326,7 +342,7 @@ async fn a_file_that_the_survey_has_skipped_is_verified_while_it_is_loaded() {
         fs::write(&file, bytes).unwrap();
         let source = DataSource::File(file.clone());
         let into = store_dir().unwrap();
-        let (surveyed, _) = survey_except(source, Some(file.clone()), LogConfig::default()).await.unwrap();
+        let (surveyed, _) = source::survey(source, Some(file.clone()), LogConfig::default()).await.unwrap();
         let refused = recover(&surveyed, &initial_member(), 0, into.path(), LogConfig::default()).await.unwrap_err();
         assert!(matches!(refused, RecoverError::Snapshot { .. }) && refused.is_damage(), "{refused}");
     }

@@ -80,7 +80,7 @@ impl<'a> PendingRecovery<'a> {
 
     /// Builds the state in a downloaded snapshot.
     pub(crate) async fn load_snapshot(&self, file: PathBuf) -> Result<RecoveredState, RecoverError> {
-        let (survey, _) = raft::survey_except(DataSource::File(file.clone()), Some(file), self.log.clone()).await?;
+        let (survey, _) = raft::survey(DataSource::File(file.clone()), Some(file), self.log.clone()).await?;
         self.load(&survey, survey.last.index).await
     }
 

@@ -157,7 +157,7 @@ impl ClusterBuilder {
         let member_dir = preparation.path();
         let name = member.name.clone();
         let founder = InitialMember { cluster: another_cluster(lineage.parent.unwrap_or_default()), id, member };
-        let made = raft::create_cluster_of(machine, draft, &founder, &members, raise, &member_dir).await?;
+        let made = raft::create_cluster(machine, draft, &founder, &members, raise, &member_dir).await?;
         let identity = Identity { cluster: founder.cluster, id, name, has_log: true };
         // With several members, each has such a copy, and `takeover` makes them one cluster.
         let lineage = if members.len() > 1 { Lineage::default() } else { lineage };

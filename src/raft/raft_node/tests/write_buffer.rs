@@ -16,7 +16,7 @@ async fn writes_are_throttled_above_half_of_the_buffer_until_an_idle_node_has_em
     let transport = Arc::new(cluster.network.endpoint(&address(1)));
     drop(LogStore::open(&config.data_dir.join("log"), config.log.clone()).unwrap());
     let identity = RaftIdentity { cluster: CLUSTER, me, zone: String::new(), transport };
-    let node = RaftNode::open(&config, identity, &metrics, Fatal::default()).await.unwrap();
+    let node = RaftNode::open(None, &config, identity, &metrics, Fatal::default()).await.unwrap();
     node.initialize([(me, member(1))].into()).await.unwrap();
     until("the node leads", || node.leads()).await;
     let write = async |bytes| node.submit(put("a", vec![0; bytes]), soon(30_000)).await.unwrap().unwrap();

@@ -159,7 +159,8 @@ fn corrupt(file: &Path) {
 async fn open_node(dir: &Path) -> (Option<u64>, Revision, Option<u64>) {
     let transport = Arc::new(Network::new().endpoint("n1"));
     let identity = RaftIdentity { cluster: CLUSTER, me: NodeId::new(1), zone: String::new(), transport };
-    let node = RaftNode::open(&RaftConfig::small(dir), identity, &Metrics::new(), Fatal::default()).await.unwrap();
+    let node =
+        RaftNode::open(None, &RaftConfig::small(dir), identity, &Metrics::new(), Fatal::default()).await.unwrap();
     let applied = *node.applied().borrow();
     let last = node.log().last().map(|position| position.index.get());
     node.stop().await;

@@ -50,7 +50,9 @@ pub(crate) use crate::replica::throttle::bulk_pause;
 pub use config::{RTT_MAX, RaftConfig, Timers};
 pub use leader_transfer::LeaderTransferError;
 pub use leadership::{Leader, LeadershipChanges};
-pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogMedium, LogRecord, LogStore, LostEnd, MemoryLog};
+#[cfg(test)]
+pub(crate) use log_store::tests::memory_log::MemoryLog;
+pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogStore, LostEnd, simulated};
 pub(crate) use maintenance::mark_catch_up_reserve;
 pub use membership::change::ChangeError;
 pub use membership::quorum::Roster;

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quorate::internals::host::{DiskSpace, SimulatedDisk};
-use quorate::internals::raft::MemoryLog;
 use quorate::internals::storage::{Engine as _, SimulatedEngines as _};
 
 use crate::sim::invariants::Violation;
+use crate::sim::memory_log::MemoryLog;
 use crate::storage::MemoryEngines;
 
 pub(crate) const DISK_BYTES: u64 = 8 << 20;

@@ -23,7 +23,7 @@ use quorate::internals::backup::verify::Level;
 use quorate::internals::clock::Instant;
 use quorate::internals::host::SimulatedHost;
 use quorate::internals::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
-use quorate::internals::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig, Timers};
+use quorate::internals::raft::{Engines, LogConfig, RaftConfig, Timers};
 use quorate::internals::state::{self, StateConfig, StateMachine};
 use quorate::internals::telemetry::Metrics;
 use quorate::internals::transport::PeerHandler;
@@ -38,6 +38,7 @@ use tokio::task::LocalSet;
 use crate::sim::disk::Disk;
 use crate::sim::geography::{Geography, TRUE_RATE};
 use crate::sim::measures::FastPaths;
+use crate::sim::memory_log::MemoryLog;
 use crate::sim::network::{Load, MachineIndex, Outbox, Packet, address};
 use crate::sim::old_level::Advertising;
 use crate::sim::plan::MACHINES;
@@ -294,7 +295,7 @@ impl Machine {
         let raft = RaftConfig {
             data_dir: self.folder.clone(),
             timers: settings.timers,
-            log: LogConfig { medium: LogMedium::Memory(self.log.clone()), ..LogConfig::default() },
+            log: LogConfig { medium: self.log.medium(), ..LogConfig::default() },
             state: StateConfig::new(settings.overlay_bytes, 16 * 1024),
             engine_cache_bytes: 1024 * 1024,
             snapshot_log_bytes: settings.snapshot_log_bytes,

@@ -17,6 +17,9 @@ mod invariants;
 mod jwt;
 mod machine;
 mod measures;
+#[path = "../../src/raft/log_store/tests/memory_log.rs"]
+#[allow(dead_code, reason = "the unit tests use the rest")]
+mod memory_log;
 mod network;
 mod old_level;
 mod one_cluster;
@@ -50,6 +53,7 @@ use machine::{DiskBehaviour, Settings};
 use measures::FastPaths;
 use network::LinkConditions;
 use plan::{Access, Action, Fault, Kind, LEADER, Plan, random_for};
+use quorate::internals::raft::simulated;
 use quorate::internals::state::Level;
 use world::{Failure, Options, Planted, Report, run};
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use bytes::Bytes;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _, RaftLogStorageExt as _};
 use quorate::internals::node::{RecoverError, RecoverOptions, RecoverySource, Survivor};
-use quorate::internals::raft::{LogConfig, LogMedium, LogRecord, LogStore, MemoryLog};
+use quorate::internals::raft::{LogConfig, LogStore};
 use quorate::internals::state::Change;
 use quorate::internals::state::snapshot::SnapshotReader;
 use quorate::types::Key;
@@ -16,6 +16,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::sim::disk::files;
 use crate::sim::machine::Machine;
+use crate::sim::memory_log::{LogRecord, MemoryLog};
 
 pub(crate) struct SurvivorCopy {
     dir: TempDir,
@@ -77,7 +78,7 @@ impl SurvivorCopy {
             survivor.replaces_parent = true;
             survivor.recover(&RecoverOptions::default()).await.unwrap();
             let mut files = LogStore::open(&dir.join("log"), LogConfig::default()).unwrap();
-            let config = LogConfig { medium: LogMedium::Memory(log.clone()), ..LogConfig::default() };
+            let config = LogConfig { medium: log.medium(), ..LogConfig::default() };
             let mut memory = LogStore::open(&machine.folder.join("log"), config).unwrap();
             let (end, vote) = (files.purged().unwrap(), files.read_vote().await.unwrap().unwrap());
             let copying = async {

@@ -6,10 +6,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate::internals::raft::LogRecord;
 use quorate::internals::raft::types::Payload;
 use quorate::types::LogPosition;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use crate::sim::memory_log::LogRecord;
 
 /// How many lines are kept for the report of a failure.
 const LINES_MAX: usize = 60;

@@ -15,7 +15,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/config/ backup settings values verify",
     "src/listener/ accept connection/tracked http2",
     "src/migrate/cluster/ snapshot users",
-    "src/raft/log_store/ codec flush journal memory metrics origins wal",
+    "src/raft/log_store/ codec flush journal metrics origins wal",
     "src/raft/replication/ network pipeline snapshot_transfer/sender",
     "src/state/ disk/compaction/progress mvcc/store",
     "src/state/snapshot/ draft reader writer",

@@ -15,7 +15,7 @@ use crate::clock::{self, Instant};
 use crate::host::{HostGuard, SimulatedHost};
 use crate::node::alarms::Board;
 use crate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin};
-use crate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig};
+use crate::raft::{Engines, LogConfig, MemoryLog, RaftConfig};
 use crate::state::{Principal, Txn, TxnOp};
 use crate::storage::MemoryEngines;
 use crate::telemetry::Metrics;
@@ -77,7 +77,7 @@ impl Cluster {
         let faults = Arc::<Mutex<Faults>>::default();
         let start = async |name: &str| {
             let data_dir = dir.path().join(name);
-            let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };
+            let log = LogConfig { medium: MemoryLog::new().medium(), ..LogConfig::default() };
             let config = NodeConfig {
                 member: Member { name: name.into(), peer_addr: name.into(), ..Member::default() },
                 origin: Origin::FirstMembers(names.iter().map(|name| ((*name).into(), (*name).into())).collect()),

@@ -83,13 +83,13 @@ impl raft_log::Types for WalTypes {
     }
 
     fn payload_size(payload: &WalPayload) -> u64 {
-        payload.body.len() as u64 + RECORD_OVERHEAD_BYTES
+        payload.record_bytes()
     }
 }
 
 /// The encoded payload of an entry. A batch keeps its bytes unchanged.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct WalPayload {
+pub struct WalPayload {
     kind: Kind,
     body: Bytes,
 }
@@ -134,6 +134,11 @@ impl WalPayload {
         self.body.len()
     }
 
+    /// Bytes of its record in the log.
+    pub fn record_bytes(&self) -> u64 {
+        self.body.len() as u64 + RECORD_OVERHEAD_BYTES
+    }
+
     pub(super) fn has_commands(&self) -> bool {
         self.kind == Kind::Normal
     }
@@ -161,7 +166,7 @@ impl WalPayload {
     ///
     /// # Errors
     /// [`CodecError::Malformed`] if a membership can't be decoded.
-    pub(super) fn decode_entry(self, position: LogPosition) -> io::Result<Entry> {
+    pub fn decode_entry(self, position: LogPosition) -> io::Result<Entry> {
         let malformed = |_error| CodecError::Malformed("membership");
         let payload = match self.kind {
             Kind::Blank => Payload::Blank,

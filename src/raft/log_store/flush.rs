@@ -58,7 +58,7 @@ pub(super) enum Waiter {
 }
 
 /// Called by raft-log's writer when everything up to here is on disk, or the write has failed.
-pub(super) struct FlushCallback {
+pub struct FlushCallback {
     waiter: Option<Waiter>,
     started: Instant,
     /// The offset up to which the log is on disk if the callback succeeds; 0 if unknown.
@@ -89,6 +89,11 @@ impl FlushCallback {
     /// Reports that the write was rejected before it reached the writer.
     pub(super) fn refuse(mut self, error: &io::Error) {
         self.notify(Err(io::Error::new(error.kind(), error.to_string())));
+    }
+
+    /// Reports the result of the flush.
+    pub fn finish(mut self, result: io::Result<()>) {
+        self.notify(result);
     }
 
     fn notify(&mut self, result: io::Result<()>) {
@@ -126,8 +131,8 @@ impl FlushCallback {
 }
 
 impl raft_log::Callback for FlushCallback {
-    fn send(mut self, result: io::Result<()>) {
-        self.notify(result);
+    fn send(self, result: io::Result<()>) {
+        self.finish(result);
     }
 }
 

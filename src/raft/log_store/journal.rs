@@ -1,17 +1,17 @@
-//! The log's backend: raft-log's chunk files, or memory in a simulation.
+//! The log's backend: raft-log's chunk files, or a test's [`SimulatedLog`].
 //!
 //! Both accept and reject the same operations, as raft-log defines them. Where raft-log reports a wrong end of the log
 //! (see [`LogMarks::last`]), this module corrects it. Locking and waiting are in `wal`.
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use raft_log::api::raft_log_writer::RaftLogWriter as _;
 use raft_log::{RaftLog, Segment};
 
 use super::codec::{WalPayload, WalTypes, WalVote};
 use super::flush::FlushCallback;
-use super::memory::MemoryLog;
 use super::origins::AppendedEntry;
 use super::wal::next_index;
 use crate::raft::types::Vote;
@@ -20,20 +20,45 @@ use crate::types::LogPosition;
 /// An open log. Writes fill a buffer, which [`Self::flush`] submits to the writer.
 pub(super) enum Journal {
     Disk(Box<RaftLog<WalTypes>>),
-    Memory(MemoryLog),
+    Simulated(Arc<dyn SimulatedLog>),
+}
+
+/// A log without files, which a test provides. It accepts and rejects the same operations as raft-log.
+#[expect(missing_docs, reason = "the other methods are those of `Journal`")]
+pub trait SimulatedLog: std::fmt::Debug + Send + Sync {
+    /// Whether the log was ever opened.
+    fn exists(&self) -> bool;
+    /// Opens the log, and returns whether it already existed.
+    fn open(&self) -> bool;
+    fn marks(&self) -> LogMarks;
+    fn save_vote(&self, vote: Vote) -> io::Result<()>;
+    fn append(&self, entries: Vec<(LogPosition, WalPayload)>) -> io::Result<()>;
+    fn truncate(&self, index: u64) -> io::Result<()>;
+    fn purge(&self, upto: LogPosition) -> io::Result<()>;
+    fn commit(&self, upto: LogPosition) -> io::Result<()>;
+    fn flush(&self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()>;
+    fn read(
+        &self,
+        from: u64,
+        to: u64,
+        take: &mut dyn FnMut(LogPosition, WalPayload) -> io::Result<bool>,
+    ) -> io::Result<()>;
+    /// All its entries count as cached.
+    fn stats(&self) -> JournalStats;
 }
 
 /// The log's vote, purge mark, committed mark and last entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct LogMarks {
-    pub(super) vote: Option<Vote>,
+#[expect(missing_docs, reason = "public only for a `SimulatedLog`")]
+pub struct LogMarks {
+    pub vote: Option<Vote>,
     /// The last entry, or the purge mark if no entry follows it.
     ///
-    /// raft-log and [`MemoryLog`] keep the later of the two in term order. That is a purged entry if a snapshot
+    /// raft-log and a [`SimulatedLog`] keep the later of the two in term order. That is a purged entry if a snapshot
     /// replaced a shorter log whose uncommitted end was written in a newer term.
-    pub(super) last: Option<LogPosition>,
-    pub(super) committed: Option<LogPosition>,
-    pub(super) purged: Option<LogPosition>,
+    pub last: Option<LogPosition>,
+    pub committed: Option<LogPosition>,
+    pub purged: Option<LogPosition>,
 }
 
 /// The chunk that is written to.
@@ -45,13 +70,14 @@ pub(super) struct OpenChunk {
 
 /// Counters of the log's backend.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct JournalStats {
-    pub(super) writes: u64,
-    pub(super) syncs: u64,
-    pub(super) written_bytes: u64,
-    pub(super) sync_us: u64,
-    pub(super) cached_entries: u64,
-    pub(super) cached_bytes: u64,
+#[expect(missing_docs, reason = "public only for a `SimulatedLog`")]
+pub struct JournalStats {
+    pub writes: u64,
+    pub syncs: u64,
+    pub written_bytes: u64,
+    pub sync_us: u64,
+    pub cached_entries: u64,
+    pub cached_bytes: u64,
 }
 
 impl LogMarks {
@@ -78,7 +104,7 @@ impl Journal {
                     purged: state.purged().copied(),
                 }
             }
-            Self::Memory(log) => log.marks(),
+            Self::Simulated(log) => log.marks(),
         }
     }
 
@@ -86,7 +112,7 @@ impl Journal {
     pub(super) fn save_vote(&mut self, vote: Vote) -> io::Result<u64> {
         match self {
             Self::Disk(log) => log.save_vote(WalVote(vote)).map(|written| end(&written)),
-            Self::Memory(log) => log.save_vote(vote).map(|()| 0),
+            Self::Simulated(log) => log.save_vote(vote).map(|()| 0),
         }
     }
 
@@ -117,7 +143,7 @@ impl Journal {
                 }
                 Ok(offset)
             }
-            Self::Memory(log) => log.append(entries).map(|()| 0),
+            Self::Simulated(log) => log.append(entries).map(|()| 0),
         }
     }
 
@@ -125,7 +151,7 @@ impl Journal {
     pub(super) fn truncate(&mut self, index: u64) -> io::Result<()> {
         match self {
             Self::Disk(log) => log.truncate(index).map(drop),
-            Self::Memory(log) => log.truncate(index),
+            Self::Simulated(log) => log.truncate(index),
         }
     }
 
@@ -140,14 +166,14 @@ impl Journal {
                 let purged = before.iter().map(|chunk| chunk.chunk_id).take_while(|id| *id < first);
                 Ok(purged.map(|id| log.config().wal.chunk_path(id).into()).collect())
             }
-            Self::Memory(log) => log.purge(upto).map(|()| Vec::new()),
+            Self::Simulated(log) => log.purge(upto).map(|()| Vec::new()),
         }
     }
 
     pub(super) fn commit(&mut self, upto: LogPosition) -> io::Result<()> {
         match self {
             Self::Disk(log) => log.commit(upto).map(drop),
-            Self::Memory(log) => log.commit(upto),
+            Self::Simulated(log) => log.commit(upto),
         }
     }
 
@@ -155,7 +181,7 @@ impl Journal {
     pub(super) fn flush(&mut self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
         match self {
             Self::Disk(log) => log.flush(sync, flush_callback),
-            Self::Memory(log) => log.flush(sync, flush_callback),
+            Self::Simulated(log) => log.flush(sync, flush_callback),
         }
     }
 
@@ -176,7 +202,7 @@ impl Journal {
                 }
                 Ok(())
             }
-            Self::Memory(log) => log.read(from, to, take),
+            Self::Simulated(log) => log.read(from, to, &mut take),
         }
     }
 
@@ -187,7 +213,7 @@ impl Journal {
                 OpenChunk { bytes: chunk.size, start: chunk.chunk_id.offset() }
             }
             // An in-memory log has no chunks, so none is ever full.
-            Self::Memory(_) => OpenChunk::default(),
+            Self::Simulated(_) => OpenChunk::default(),
         }
     }
 
@@ -212,14 +238,14 @@ impl Journal {
                     cached_bytes: stat.payload_cache_size,
                 }
             }
-            Self::Memory(log) => log.stats(),
+            Self::Simulated(log) => log.stats(),
         }
     }
 
     pub(super) fn size_on_disk(&self) -> u64 {
         match self {
             Self::Disk(log) => log.on_disk_size(),
-            Self::Memory(log) => log.size(),
+            Self::Simulated(log) => log.stats().cached_bytes,
         }
     }
 }

@@ -43,7 +43,6 @@ mod deferred;
 mod end_mark;
 mod flush;
 mod journal;
-mod memory;
 mod metrics;
 mod origins;
 mod prefix;
@@ -52,44 +51,52 @@ mod scan;
 mod scrub;
 mod storage;
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;
 mod wal;
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
+use auth_entries::AuthEntries;
 use backon::{BlockingRetryable as _, ConstantBuilder};
+use end_mark::EndMark;
+use flush::{Fatal, FlushContext};
+use journal::Journal;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use raft_log::RaftLog;
+use scan::Expected;
+use wal::{Inner, Wal};
 
-pub use memory::{LogRecord, MemoryLog};
+use self::journal::SimulatedLog;
+use crate::raft::types::Entry;
+use crate::replica::snapshot_store::VerifiedIndex;
+use crate::types::{LogIndex, LogPosition, Term};
+use crate::{encryption, latest_value};
+
 pub use scan::LostEnd;
 
 pub(super) use append_watch::AppendWatch;
 pub(super) use auth_entries::last_auth_switch;
 pub(super) use deferred::DeferredReader;
-use flush::Fatal;
 pub(super) use metrics::LogMetrics;
 pub(super) use origins::Origins;
 pub(super) use prefix::PrefixPurge;
 pub(super) use progress::LogProgress;
 pub(super) use scrub::LogScrub;
 
-use crate::encryption;
-use crate::latest_value;
-use crate::raft::types::Entry;
-use crate::replica::snapshot_store::VerifiedIndex;
-use crate::types::{LogIndex, LogPosition, Term};
-use auth_entries::AuthEntries;
-use end_mark::EndMark;
-use flush::FlushContext;
-use journal::Journal;
-use scan::Expected;
-use wal::{Inner, Wal};
+/// The items with which a test implements a log without files.
+pub mod simulated {
+    pub use super::LogMedium;
+    pub use super::codec::WalPayload;
+    pub use super::flush::FlushCallback;
+    pub use super::journal::{JournalStats, LogMarks, SimulatedLog};
+    pub use super::wal::next_index;
+    pub use crate::raft::types::{Entry, Vote};
+    pub use crate::types::LogPosition;
+}
 
 /// Entries are read in batches of about this many bytes. That bounds a replication request, and the entries that wait
 /// in memory to be applied. A single larger entry is read whole.
@@ -122,7 +129,7 @@ const FLUSH_WAIT: Duration = Duration::from_micros(2);
 const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
 
 /// Settings of the log store.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct LogConfig {
     /// A chunk file is closed when it has reached this many bytes. The entries of the open chunk stay in memory.
     pub chunk_bytes: u64,
@@ -135,13 +142,12 @@ pub struct LogConfig {
 }
 
 /// Where the log is stored.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub enum LogMedium {
     /// In files in the log's directory.
-    #[default]
     Disk,
     /// In memory, for a simulation. The directory holds only a marker file.
-    Memory(MemoryLog),
+    Simulated(Arc<dyn SimulatedLog>),
 }
 
 impl Default for LogConfig {
@@ -312,13 +318,15 @@ impl LogStore {
                 let open = || open_on_disk(dir, &config, expected);
                 open.retry(backoff).sleep(std::thread::sleep).when(held).call()?
             }
-            LogMedium::Memory(log) => (Journal::Memory(log.clone()), open_in_memory(dir, log, expected)?, 0, None),
+            LogMedium::Simulated(log) => {
+                (Journal::Simulated(log.clone()), open_in_memory(dir, &**log, expected)?, 0, None)
+            }
         };
         let wal = Wal::new(journal);
         wal.check_complete(dir)?;
         let mark = match &config.medium {
             LogMedium::Disk => EndMark::open(dir),
-            LogMedium::Memory(_) => None,
+            LogMedium::Simulated(_) => None,
         };
         let origins = Arc::new(Origins::new(dir));
         let metrics = LogMetrics::default();
@@ -499,7 +507,7 @@ fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
 }
 
 /// Opens an in-memory log, and returns whether it already existed.
-fn open_in_memory(dir: &Path, log: &MemoryLog, expected: Expected) -> Result<bool, LogError> {
+fn open_in_memory(dir: &Path, log: &dyn SimulatedLog, expected: Expected) -> Result<bool, LogError> {
     if expected != Expected::Any && !log.exists() {
         return Err(LogError::missing_log(dir));
     }

@@ -5,6 +5,8 @@ mod crash;
 mod fixture;
 mod machine;
 mod memory;
+#[expect(dead_code, reason = "the simulation uses the rest")]
+pub(in crate::raft) mod memory_log;
 mod prefix;
 
 use std::path::Path;
@@ -16,6 +18,7 @@ use openraft::type_config::TypeConfigExt as _;
 use tempfile::TempDir;
 
 use self::machine::Machine;
+use self::memory_log::MemoryLog;
 use super::*;
 use crate::clock;
 use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
@@ -336,7 +339,7 @@ async fn a_log_reset_to_a_later_position_accepts_appends_after_that_position() {
 /// The log ends in uncommitted entries of a newer term. A snapshot with an older term and a higher index replaces them.
 #[tokio::test]
 async fn a_log_continues_after_a_snapshot_that_replaced_its_uncommitted_tail() {
-    for medium in [LogMedium::Disk, LogMedium::Memory(MemoryLog::new())] {
+    for medium in [LogMedium::Disk, MemoryLog::new().medium()] {
         let dir = store_dir().unwrap();
         let config = LogConfig { medium, ..small() };
         let mut store = LogStore::open(dir.path(), config.clone()).unwrap();

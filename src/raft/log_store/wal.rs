@@ -192,7 +192,7 @@ impl Wal {
         let mut bytes = 0;
         // raft-log wants start <= end.
         self.log.read(range.start, range.end.max(range.start), |position, payload| {
-            bytes += payload.len() as u64 + RECORD_OVERHEAD_BYTES;
+            bytes += payload.record_bytes();
             if bytes > bytes_max && !entries.is_empty() {
                 return Ok(false);
             }
@@ -382,6 +382,6 @@ async fn blocking<T: Send + 'static>(job: impl FnOnce() -> io::Result<T> + Send 
 }
 
 /// The index after a position.
-pub(super) fn next_index(position: Option<&LogPosition>) -> u64 {
+pub fn next_index(position: Option<&LogPosition>) -> u64 {
     position.map_or(0, |position| position.index.get() + 1)
 }

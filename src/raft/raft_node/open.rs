@@ -225,7 +225,7 @@ async fn open_or_repair_stores(
     fatal: &Fatal,
 ) -> Result<(LogStore, (StateStore, StateAccess)), OpenError> {
     let corruption = match open_stores(config, cluster, metrics, fatal).await {
-        Err(OpenError::Log(error)) if error.is_damage() && config.log.medium == LogMedium::Disk => error,
+        Err(OpenError::Log(error)) if error.is_damage() && matches!(config.log.medium, LogMedium::Disk) => error,
         opened => return opened,
     };
     let dir = config.data_dir.clone();

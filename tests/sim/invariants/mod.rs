@@ -30,7 +30,6 @@ use std::path::Path;
 
 use quorate::internals::node::{NodeStatus, ReplicaStatus, WatchSpec, WriteError};
 use quorate::internals::raft::types::{Entry, Membership, Vote};
-use quorate::internals::raft::{LogRecord, MemoryLog};
 use quorate::internals::state::{Level, Mirrors, Quotas, RemovedRecords, StateMachine, StateView};
 use quorate::types::{LeaseId, LogPosition, NodeId, Revision};
 use rand::rngs::SmallRng;
@@ -56,6 +55,7 @@ pub(crate) use self::syncs::{FEED_DELIVERS, MIRROR_IS_SOURCE};
 use self::votes::Votes;
 use crate::sim::clients::{End, Op};
 use crate::sim::machine::Machine;
+use crate::sim::memory_log::{LogRecord, MemoryLog};
 use crate::sim::network::MachineIndex;
 use crate::sim::requests::Request;
 use crate::sim::store::Store;

@@ -7,9 +7,9 @@
 //! to snapshots carry no vote.
 
 use quorate::internals::raft::types::Vote;
-use quorate::internals::raft::{LogRecord, MemoryLog};
 
 use super::Violation;
+use crate::sim::memory_log::{LogRecord, MemoryLog};
 use crate::sim::network::MachineIndex;
 
 const NAME: &str = "a vote is on disk before it counts";

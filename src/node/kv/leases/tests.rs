@@ -6,7 +6,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::host::SimulatedHost;
 use crate::node::{ArchiveConfig, MemberPolicy, Node, NodeConfig, Origin};
-use crate::raft::{Engines, LogConfig, LogMedium, MemoryLog, RaftConfig};
+use crate::raft::{Engines, LogConfig, MemoryLog, RaftConfig};
 use crate::state::{Principal, Txn, TxnOp};
 use crate::storage::MemoryEngines;
 use crate::telemetry::Metrics;
@@ -110,7 +110,7 @@ async fn leases_that_are_kept_alive_outlast_an_apply_that_takes_longer_than_thei
     let host = SimulatedHost::new(1);
     let dir = crate::test_support::files::store_dir().unwrap();
     let _host = host.enter();
-    let log = LogConfig { medium: LogMedium::Memory(MemoryLog::new()), ..LogConfig::default() };
+    let log = LogConfig { medium: MemoryLog::new().medium(), ..LogConfig::default() };
     let config = NodeConfig {
         member: Member { name: "a".into(), peer_addr: "a".into(), ..Member::default() },
         origin: Origin::FirstMembers([("a".into(), "a".into())].into_iter().collect()),

@@ -8,7 +8,7 @@ fn memory() -> LogConfig {
 }
 
 fn with(log: &MemoryLog) -> LogConfig {
-    LogConfig { medium: LogMedium::Memory(log.clone()), ..small() }
+    LogConfig { medium: log.medium(), ..small() }
 }
 
 struct InMemory;

@@ -3,7 +3,7 @@
 use sha2::{Digest as _, Sha256};
 
 use super::*;
-use crate::raft::log_store::{LogMedium, MemoryLog};
+use crate::raft::MemoryLog;
 use crate::raft::peer::messages::{Request, Response, SnapshotOffer};
 use crate::raft::types::Vote;
 use crate::replica::condition::Event;
@@ -439,7 +439,7 @@ async fn a_snapshot_of_already_applied_entries_is_acknowledged_only_once_they_ar
     let mut cluster = Cluster::empty(steady());
     let log = MemoryLog::held();
     let mut config = cluster.config(3);
-    config.log.medium = LogMedium::Memory(log.clone());
+    config.log.medium = log.medium();
     // The simulated disk completes flushes while `works` is true.
     let (works, _) = latest_value::channel(true);
     let disk = {

@@ -13,22 +13,19 @@ use std::io;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raft_log::Callback as _;
 
-use super::codec::{RECORD_OVERHEAD_BYTES, WalPayload};
-use super::flush::FlushCallback;
-use super::journal::{JournalStats, LogMarks};
-use super::wal::next_index;
-use crate::raft::types::{Entry, Vote};
-use crate::types::LogPosition;
+// `tests/sim` includes this file too, so it can't name the crate.
+use super::simulated::{
+    Entry, FlushCallback, JournalStats, LogMarks, LogMedium, LogPosition, SimulatedLog, Vote, WalPayload, next_index,
+};
 
 /// A log in memory with a model of durability. Clones share one.
 #[derive(Clone, Default)]
-pub struct MemoryLog(Arc<Mutex<Medium>>);
+pub(crate) struct MemoryLog(Arc<Mutex<Medium>>);
 
 /// A record written to the log, as a simulation observes it.
 #[derive(Debug, Clone, PartialEq)]
-pub enum LogRecord {
+pub(crate) enum LogRecord {
     /// This node's vote.
     Vote(Vote),
     /// An entry after the last one.
@@ -88,23 +85,14 @@ impl fmt::Debug for MemoryLog {
     }
 }
 
-/// Compares by identity, not by contents.
-impl PartialEq for MemoryLog {
-    fn eq(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
-    }
-}
-
-impl Eq for MemoryLog {}
-
 impl MemoryLog {
     /// A new log whose flushes complete immediately.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// A new log whose flushes wait for [`Self::complete`]. It collects its records for [`Self::take_records`].
-    pub fn held() -> Self {
+    pub(crate) fn held() -> Self {
         let log = Self::default();
         {
             let mut medium = log.0.lock();
@@ -114,28 +102,23 @@ impl MemoryLog {
         log
     }
 
-    /// Whether the log was ever opened.
-    pub(super) fn exists(&self) -> bool {
-        self.0.lock().exists
-    }
-
-    /// Opens the log, and returns whether it already existed.
-    pub(super) fn open(&self) -> bool {
-        std::mem::replace(&mut self.0.lock().exists, true)
+    /// The setting with which a log store uses this log.
+    pub(crate) fn medium(&self) -> LogMedium {
+        LogMedium::Simulated(Arc::new(self.clone()))
     }
 
     /// The number of pending flushes.
-    pub fn orders(&self) -> usize {
+    pub(crate) fn orders(&self) -> usize {
         self.0.lock().pending.len()
     }
 
     /// Completes the writer's oldest job, and notifies its waiter.
-    pub fn complete(&self) {
+    pub(crate) fn complete(&self) {
         self.finish(true);
     }
 
     /// Like [`Self::complete`], but simulates a disk that acknowledges an fsync without persisting the data.
-    pub fn pretend(&self) {
+    pub(crate) fn pretend(&self) {
         self.finish(false);
     }
 
@@ -154,31 +137,31 @@ impl MemoryLog {
         };
         // Without the lock, because the waiter may write.
         if let Some(flush_callback) = flush_callback {
-            flush_callback.send(Ok(()));
+            flush_callback.finish(Ok(()));
         }
     }
 
     /// Fails all pending flushes, and rejects further writes until the next crash.
-    pub fn fail(&self, reason: &str) {
+    pub(crate) fn fail(&self, reason: &str) {
         let pending = {
             let mut medium = self.0.lock();
             medium.failed = Some(reason.to_owned());
             std::mem::take(&mut medium.pending)
         };
         for flush_callback in pending.into_iter().filter_map(|write| write.flush_callback) {
-            flush_callback.send(Err(io::Error::other(reason.to_owned())));
+            flush_callback.finish(Err(io::Error::other(reason.to_owned())));
         }
     }
 
     /// The number of records that a crash may keep or lose: those submitted to the writer but not synced. A crash
     /// always loses records that were not submitted.
-    pub fn unsynced(&self) -> usize {
+    pub(crate) fn unsynced(&self) -> usize {
         self.0.lock().submitted()
     }
 
     /// Simulates a power cut: keeps everything that was synced, and the first `keep` records after it. The node that
     /// used the log must be gone. Clears a failure.
-    pub fn crash(&self, keep: usize) {
+    pub(crate) fn crash(&self, keep: usize) {
         let pending = {
             let mut medium = self.0.lock();
             let kept = keep.min(medium.submitted());
@@ -194,7 +177,7 @@ impl MemoryLog {
     }
 
     /// The records written since the last call, in order.
-    pub fn take_records(&self) -> Vec<LogRecord> {
+    pub(crate) fn take_records(&self) -> Vec<LogRecord> {
         self.0.lock().watched.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
@@ -202,7 +185,7 @@ impl MemoryLog {
     ///
     /// # Errors
     /// An entry can't be decoded.
-    pub fn image(&self) -> io::Result<Vec<LogRecord>> {
+    pub(crate) fn image(&self) -> io::Result<Vec<LogRecord>> {
         let medium = self.0.lock();
         let LogImage { marks, entries, .. } = &medium.visible;
         let mut records: Vec<_> = marks.purged.map(Record::Purge).into_iter().collect();
@@ -213,7 +196,7 @@ impl MemoryLog {
     }
 
     /// Whether this entry, or a purge mark that covers it, would survive a power cut.
-    pub fn durably_holds(&self, position: LogPosition) -> bool {
+    pub(crate) fn durably_holds(&self, position: LogPosition) -> bool {
         let medium = self.0.lock();
         let entry = medium.durable.entries.get(&position.index.get());
         entry.is_some_and(|(found, _)| *found == position)
@@ -221,24 +204,39 @@ impl MemoryLog {
     }
 
     /// The vote that a power cut would leave.
-    pub fn durable_vote(&self) -> Option<Vote> {
+    pub(crate) fn durable_vote(&self) -> Option<Vote> {
         self.0.lock().durable.marks.vote
     }
 
-    pub(super) fn marks(&self) -> LogMarks {
+    /// The bytes that the entries would take on a disk.
+    pub(crate) fn size(&self) -> u64 {
+        self.0.lock().visible.bytes
+    }
+}
+
+impl SimulatedLog for MemoryLog {
+    fn exists(&self) -> bool {
+        self.0.lock().exists
+    }
+
+    fn open(&self) -> bool {
+        std::mem::replace(&mut self.0.lock().exists, true)
+    }
+
+    fn marks(&self) -> LogMarks {
         self.0.lock().visible.marks
     }
 
-    pub(super) fn save_vote(&self, vote: Vote) -> io::Result<()> {
+    fn save_vote(&self, vote: Vote) -> io::Result<()> {
         self.0.lock().write(Record::Vote(vote))
     }
 
-    pub(super) fn append(&self, entries: Vec<(LogPosition, WalPayload)>) -> io::Result<()> {
+    fn append(&self, entries: Vec<(LogPosition, WalPayload)>) -> io::Result<()> {
         let mut medium = self.0.lock();
         entries.into_iter().try_for_each(|(position, payload)| medium.write(Record::Append(position, payload)))
     }
 
-    pub(super) fn truncate(&self, index: u64) -> io::Result<()> {
+    fn truncate(&self, index: u64) -> io::Result<()> {
         let mut medium = self.0.lock();
         let purged = medium.visible.marks.purged;
         let keep = if index == next_index(purged.as_ref()) {
@@ -250,7 +248,7 @@ impl MemoryLog {
         medium.write(Record::Truncate(keep))
     }
 
-    pub(super) fn purge(&self, upto: LogPosition) -> io::Result<()> {
+    fn purge(&self, upto: LogPosition) -> io::Result<()> {
         let mut medium = self.0.lock();
         if upto.index.get() < next_index(medium.visible.marks.purged.as_ref()) {
             return Ok(());
@@ -258,11 +256,11 @@ impl MemoryLog {
         medium.write(Record::Purge(upto))
     }
 
-    pub(super) fn commit(&self, upto: LogPosition) -> io::Result<()> {
+    fn commit(&self, upto: LogPosition) -> io::Result<()> {
         self.0.lock().write(Record::Commit(upto))
     }
 
-    pub(super) fn flush(&self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
+    fn flush(&self, sync: bool, flush_callback: Option<FlushCallback>) -> io::Result<()> {
         let held = {
             let mut medium = self.0.lock();
             medium.usable()?;
@@ -276,11 +274,11 @@ impl MemoryLog {
         Ok(())
     }
 
-    pub(super) fn read(
+    fn read(
         &self,
         from: u64,
         to: u64,
-        mut take: impl FnMut(LogPosition, WalPayload) -> io::Result<bool>,
+        take: &mut dyn FnMut(LogPosition, WalPayload) -> io::Result<bool>,
     ) -> io::Result<()> {
         let medium = self.0.lock();
         for (position, payload) in medium.visible.entries.range(from..to).map(|(_, entry)| entry) {
@@ -291,15 +289,10 @@ impl MemoryLog {
         Ok(())
     }
 
-    pub(super) fn stats(&self) -> JournalStats {
+    fn stats(&self) -> JournalStats {
         let medium = self.0.lock();
         let cached_entries = medium.visible.entries.len() as u64;
         JournalStats { cached_entries, cached_bytes: medium.visible.bytes, ..medium.stats }
-    }
-
-    /// The bytes that the entries would take on a disk.
-    pub fn size(&self) -> u64 {
-        self.0.lock().visible.bytes
     }
 }
 
@@ -350,7 +343,7 @@ impl LogImage {
                     return Err(refused(format!("{position} can't be appended after {:?}", marks.last)));
                 }
                 marks.last = Some(*position);
-                self.bytes += payload.len() as u64 + RECORD_OVERHEAD_BYTES;
+                self.bytes += payload.record_bytes();
                 self.entries.insert(position.index.get(), (*position, payload.clone()));
             }
             Record::Truncate(keep) => {
@@ -396,7 +389,7 @@ impl TryFrom<&Record> for LogRecord {
 
 /// The size of the entries, as raft-log counts it.
 fn size(entries: &BTreeMap<u64, (LogPosition, WalPayload)>) -> u64 {
-    entries.values().map(|(_, payload)| payload.len() as u64 + RECORD_OVERHEAD_BYTES).sum()
+    entries.values().map(|(_, payload)| payload.record_bytes()).sum()
 }
 
 /// The error that raft-log returns for an invalid operation.

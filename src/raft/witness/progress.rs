@@ -113,3 +113,134 @@ impl ProgressTracker {
         if is_due { Decision::Engage(replicas) } else { Decision::Wait }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{LeaderId, Membership};
+    use crate::types::{Member, Term};
+
+    const WITNESS: NodeId = NodeId::new(9);
+
+    fn ids(members: &[u64]) -> BTreeSet<NodeId> {
+        members.iter().copied().map(NodeId::new).collect()
+    }
+
+    /// Member 1, which appends an entry at each tick. It has the default timers.
+    struct BusyLeader {
+        tracker: ProgressTracker,
+        membership: StoredMembership,
+        last: LogId,
+        committed: Option<LogId>,
+        counted: BTreeSet<NodeId>,
+        /// The voters that respond, but flush nothing.
+        stuck: BTreeSet<NodeId>,
+        is_urgent: bool,
+    }
+
+    impl BusyLeader {
+        /// A leader whose `voters` have all kept up so far.
+        async fn of(voters: &[u64]) -> Self {
+            let mut members: BTreeMap<_, _> = ids(voters).into_iter().map(|id| (id, Member::default())).collect();
+            members.insert(WITNESS, Member { name: Member::WITNESS_NAME.into(), ..Member::default() });
+            let membership = Membership::new(vec![members.keys().copied().collect()], members).unwrap();
+            let mut leader = Self {
+                tracker: ProgressTracker::default(),
+                membership: StoredMembership::new(None, membership),
+                last: LogId { leader_id: LeaderId { term: Term::new(1), node_id: NodeId::new(1) }, index: 0 },
+                committed: None,
+                counted: BTreeSet::new(),
+                stuck: BTreeSet::new(),
+                is_urgent: false,
+            };
+            assert_eq!(leader.tick(voters).await, Decision::Release);
+            leader
+        }
+
+        async fn tick(&mut self, keeping_up: &[u64]) -> Decision {
+            tokio::time::advance(TICK).await;
+            self.last.index += 1;
+            if !self.counted.is_empty() || is_quorum(&self.membership, &ids(keeping_up)) {
+                self.committed = Some(self.last);
+            }
+            let flushed = ids(keeping_up).into_iter().map(|id| (id, Some(self.last)));
+            let sample = Sample {
+                membership: &self.membership,
+                witness: WITNESS,
+                committed: self.committed,
+                flushed: self.last,
+                responding: flushed.chain(self.stuck.iter().map(|id| (*id, None))).collect(),
+                counted: self.counted.clone(),
+                is_urgent: self.is_urgent,
+            };
+            self.tracker.decide(&sample, Timers::default())
+        }
+
+        /// The first decision other than to wait, and its tick; `None` if there is none within `ticks`.
+        async fn decision(&mut self, keeping_up: &[u64], ticks: u32) -> Option<(u32, Decision)> {
+            for tick in 1..=ticks {
+                match self.tick(keeping_up).await {
+                    Decision::Wait => {}
+                    decision => return Some((tick, decision)),
+                }
+            }
+            None
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_site_is_given_up_sooner_than_one_that_responds_but_stores_nothing() {
+        for (stuck, ticks) in [(ids(&[]), 23), (ids(&[2]), 50)] {
+            let mut leader = BusyLeader { stuck, ..BusyLeader::of(&[1, 2]).await };
+            assert_eq!(leader.decision(&[1], 100).await, Some((ticks, Decision::Engage(ids(&[1])))));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_urgent_engagement_waits_only_until_all_voters_could_have_responded() {
+        let mut leader = BusyLeader { is_urgent: true, ..BusyLeader::of(&[1, 2]).await };
+        assert_eq!(leader.decision(&[1], 100).await, Some((3, Decision::Engage(ids(&[1])))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_witness_is_not_engaged_without_need_or_for_a_minority() {
+        let mut leader = BusyLeader::of(&[1, 2, 3, 4]).await;
+        assert_eq!(leader.tick(&[1, 2, 3]).await, Decision::Release);
+        assert_eq!(leader.decision(&[1], 100).await, Some((3, Decision::NoQuorum)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn short_outages_add_up_unless_they_are_rare() {
+        for (good_ticks, expected) in [(5, Some(12)), (5 * RECOVERY_TICKS, None)] {
+            let mut leader = BusyLeader::of(&[1, 2]).await;
+            let mut engaged_in = None;
+            for outage in 1..=100 {
+                if let Some((_, decision)) = leader.decision(&[1], 5).await {
+                    assert_eq!(decision, Decision::Engage(ids(&[1])));
+                    engaged_in = Some(outage);
+                    break;
+                }
+                for _ in 0..good_ticks {
+                    leader.tick(&[1, 2]).await;
+                }
+            }
+            assert_eq!(engaged_in, expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_engagement_stays_until_other_replicas_have_kept_up_for_an_election_timeout() {
+        let mut leader = BusyLeader { counted: ids(&[1, 2]), ..BusyLeader::of(&[1, 2, 3, 4]).await };
+        assert_eq!(leader.decision(&[1, 2], 100).await, None);
+        assert_eq!(leader.decision(&[1, 3], 100).await, Some((10, Decision::Engage(ids(&[1, 3])))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_release_takes_longer_each_time_that_the_witness_is_soon_needed_again() {
+        let mut leader = BusyLeader { counted: ids(&[1]), ..BusyLeader::of(&[1, 2]).await };
+        for ticks in [10, 40, 160, 300, 300] {
+            assert_eq!(leader.tick(&[1]).await, Decision::Wait);
+            assert_eq!(leader.decision(&[1, 2], 1_000).await, Some((ticks, Decision::Release)));
+        }
+    }
+}

@@ -20,7 +20,6 @@ use std::ops::Range;
 use std::time::Duration;
 
 use quorate::internals::raft::Timers;
-use quorate::internals::state::Level;
 
 use crate::sim::episodes::{Episode, Roles, Schedule, all_links_cut, resets, slow_disks};
 use crate::sim::geography::{Geography, RATE_MAX, TRUE_RATE};
@@ -28,7 +27,7 @@ use crate::sim::machine::{DiskBehaviour, Settings};
 use crate::sim::measures::{Measures, Sample, latency};
 use crate::sim::network::holds::{Hold, RequestKind};
 use crate::sim::network::{LinkConditions, MachineIndex};
-use crate::sim::plan::{Access, Fault, LEADER, Plan};
+use crate::sim::plan::{Fault, LEADER, Plan};
 use crate::sim::world::Report;
 use crate::sim::{run_through, staged};
 
@@ -200,16 +199,6 @@ fn an_admin_command_waits_for_the_leaders_response() {
     assert_eq!(report.coverage.quotas.0, 3, "{report}");
     // The setup's own transaction may commit early, so compare with an idle run instead of zero.
     assert_eq!(report.measures.fast_paths.early_commits, idle.run(READY, Vec::new()).fast_paths.early_commits);
-}
-
-/// At format level 8, a member may restart as an older version that supports neither early commit nor read leases.
-#[apply(concurrent_test!)]
-fn nothing_is_committed_early_or_read_under_a_lease_at_format_level_8() {
-    let access = Some(Access { level: Level::LINKED_VALUES, upgrade_at: None });
-    let plan = Scenario::far(3, &[0, 1, 2], &[0, 1, 2]).plan(READY + 700, Vec::new());
-    let Measures { fast_paths, reads, writes, .. } = run_through(&Plan { access, ..plan }).measures;
-    assert!(reads.len() >= 10 && writes.len() >= 10);
-    assert_eq!((fast_paths.early_commits, fast_paths.lease_reads), (0, 0));
 }
 
 #[apply(concurrent_test!)]

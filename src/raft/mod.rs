@@ -37,19 +37,18 @@ pub mod types;
 mod witness;
 
 pub use crate::host::background::lower_thread_priority;
-pub use crate::replica::clocks::{ClockError, ClockReading, Clocks};
+pub use crate::replica::clocks::{ClockError, ClockReading};
 pub(crate) use crate::replica::disks::{lack_at_start, scarce_inodes};
 pub use crate::replica::fatal::Fatal;
 pub use crate::replica::generations::Engines;
 pub(crate) use crate::replica::integrity::{Integrity, StateMark};
-pub use crate::replica::membership::MembershipError;
 pub(crate) use crate::replica::snapshot_store::ExportReader;
-pub use crate::replica::snapshot_store::{SnapshotHandle, SnapshotStore, SnapshotStoreError};
+pub use crate::replica::snapshot_store::SnapshotHandle;
 pub(crate) use crate::replica::space::{DiskGauge, DiskReport, DiskUsage};
 pub(crate) use crate::replica::throttle::bulk_pause;
 pub use config::{RTT_MAX, RaftConfig, Timers};
 pub use leader_transfer::LeaderTransferError;
-pub use leadership::{Leader, LeadershipChanges};
+pub use leadership::Leader;
 #[cfg(test)]
 pub(crate) use log_store::tests::memory_log::MemoryLog;
 pub use log_store::{LOG_CHUNK_EXTENSION, LogConfig, LogError, LogStore, LostEnd, simulated};
@@ -67,12 +66,11 @@ pub(crate) use recover::{
     Access, FormerMembers, LogOutline, RecoveredState, SalvageReport, create_cluster, stored_auth_status, survey,
 };
 pub use recover::{
-    DataSource, EntryCounts, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot,
-    begin_snapshot, first_engine,
+    DataSource, InitialMember, RecoverError, Recovered, RevisionBump, Survey, SurveyedSnapshot, begin_snapshot,
+    first_engine,
 };
 pub use rollback::findings::LostEntries;
 pub(crate) use rollback::markers::disputed_entry;
-pub use store::startup::StartupError;
 pub use store::state_store::AppliedTo;
 pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};
 pub(crate) use witness::record::{WitnessLocation, WitnessReport};

@@ -305,7 +305,7 @@ impl VerifiedIndex {
 
 /// The directory of snapshot files.
 #[derive(Debug)]
-pub struct SnapshotStore {
+pub(crate) struct SnapshotStore {
     dir: PathBuf,
     cluster: ClusterId,
     /// Newest first; more than [`FILES_KEPT`] only while older ones are held by others.
@@ -328,7 +328,7 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The directory can't be read or holds a snapshot of another cluster.
-    pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
+    pub(crate) fn open(dir: &Path, cluster: ClusterId) -> Result<Self, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: dir.display().to_string(), source };
         std::fs::create_dir_all(dir).map_err(io)?;
         if let Some(parent) = dir.parent() {
@@ -381,7 +381,7 @@ impl SnapshotStore {
     }
 
     /// The directory.
-    pub fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
 
@@ -391,12 +391,12 @@ impl SnapshotStore {
     }
 
     /// The newest snapshot that is not known to be corrupt.
-    pub fn newest(&self) -> Option<SnapshotHandle> {
+    pub(crate) fn newest(&self) -> Option<SnapshotHandle> {
         self.files.lock().iter().find(|file| !file.is_corrupt()).cloned()
     }
 
     /// All snapshots that are not known to be corrupt, newest first.
-    pub fn all(&self) -> Vec<SnapshotHandle> {
+    pub(crate) fn all(&self) -> Vec<SnapshotHandle> {
         self.files.lock().iter().filter(|file| !file.is_corrupt()).cloned().collect()
     }
 
@@ -420,7 +420,7 @@ impl SnapshotStore {
     }
 
     /// The total size of the snapshot files, and of the value files that only they keep, in bytes.
-    pub fn size_on_disk(&self) -> u64 {
+    pub(crate) fn size_on_disk(&self) -> u64 {
         self.files.lock().iter().map(SnapshotHandle::file_bytes).sum::<u64>() + self.retained_value_bytes()
     }
 
@@ -429,7 +429,7 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The disk or the state engine failed, or the written file failed verification.
-    pub fn write(&self, pinned: &PinnedState) -> Result<SnapshotHandle, SnapshotStoreError> {
+    pub(crate) fn write(&self, pinned: &PinnedState) -> Result<SnapshotHandle, SnapshotStoreError> {
         if let Some(newest) = self.newest()
             && newest.meta().position == pinned.applied().position
             && !newest.0.outgrown.load(Ordering::Acquire)
@@ -508,7 +508,7 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The file is corrupt, belongs to another cluster, or does not match the announced digest.
-    pub fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
+    pub(crate) fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
         self.verify_and_adopt(incoming, Fingerprint::File(sha256))
     }
 

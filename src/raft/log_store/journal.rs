@@ -28,8 +28,8 @@ pub(super) enum Journal {
 pub trait SimulatedLog: std::fmt::Debug + Send + Sync {
     /// Whether the log was ever opened.
     fn exists(&self) -> bool;
-    /// Opens the log, and returns whether it already existed.
-    fn open(&self) -> bool;
+    /// Creates the log, unless it exists.
+    fn open(&self);
     fn marks(&self) -> LogMarks;
     fn save_vote(&self, vote: Vote) -> io::Result<()>;
     fn append(&self, entries: Vec<(LogPosition, WalPayload)>) -> io::Result<()>;

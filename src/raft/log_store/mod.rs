@@ -33,8 +33,7 @@
 //! [`LogStore::fatal`] reports the cause so that the process exits. `scan` describes what is repaired when the log is
 //! opened.
 //!
-//! The log cannot distinguish a wiped directory from a new one. [`LogStore::created`] reports that there was no log,
-//! and the identity file says whether there should be one.
+//! The log cannot distinguish a wiped directory from a new one. The identity file says whether there should be a log.
 
 mod append_watch;
 mod auth_entries;
@@ -59,18 +58,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use auth_entries::AuthEntries;
 use backon::{BlockingRetryable as _, ConstantBuilder};
-use end_mark::EndMark;
-use flush::{Fatal, FlushContext};
-use journal::Journal;
 use parking_lot::{Mutex, RwLock};
 use prometheus_client::registry::Registry;
 use raft_log::RaftLog;
-use scan::Expected;
-use wal::{Inner, Wal};
 
-use self::journal::SimulatedLog;
+use self::auth_entries::AuthEntries;
+use self::end_mark::EndMark;
+use self::flush::{Fatal, FlushContext};
+use self::journal::{Journal, SimulatedLog};
+use self::scan::Expected;
+use self::wal::{Inner, Wal};
 use crate::raft::types::Entry;
 use crate::replica::snapshot_store::VerifiedIndex;
 use crate::types::{LogIndex, LogPosition, Term};
@@ -310,7 +308,7 @@ impl LogStore {
             Expected::Log | Expected::Remains if !dir.exists() => return Err(LogError::missing_log(dir)),
             Expected::Log | Expected::Remains => {}
         }
-        let (journal, exists, found_end, lost) = match &config.medium {
+        let (journal, found_end, lost) = match &config.medium {
             LogMedium::Disk => {
                 // A forked child process inherits the lock, and holds it until it calls exec.
                 let backoff = ConstantBuilder::new().with_delay(LOCK_PAUSE).with_max_times(LOCK_TRIES);
@@ -318,9 +316,7 @@ impl LogStore {
                 let open = || open_on_disk(dir, &config, expected);
                 open.retry(backoff).sleep(std::thread::sleep).when(held).call()?
             }
-            LogMedium::Simulated(log) => {
-                (Journal::Simulated(log.clone()), open_in_memory(dir, &**log, expected)?, 0, None)
-            }
+            LogMedium::Simulated(log) => (open_in_memory(dir, log, expected)?, 0, None),
         };
         let wal = Wal::new(journal);
         wal.check_complete(dir)?;
@@ -334,7 +330,6 @@ impl LogStore {
         let context = FlushContext { metrics, fatal, mark, origins, progress: Arc::default() };
         let inner = Inner {
             dir: dir.to_owned(),
-            created: !exists,
             keyring: encryption::keyring_of(dir),
             found_end,
             chunk_bytes: config.chunk_bytes,
@@ -346,11 +341,6 @@ impl LogStore {
         let inner = Arc::new(inner);
         let enabling = AuthEntries::default();
         Ok((Self { inner, enabling, hides_committed: false, defers_reads: false, purge_limit: None }, lost))
-    }
-
-    /// Whether the directory had no log. A node must not start if its identity file says that there should be one.
-    pub fn created(&self) -> bool {
-        self.inner.created
     }
 
     /// Notifies when the log can no longer be written, with the reason. The process must then exit.
@@ -470,13 +460,13 @@ impl LogStore {
     }
 }
 
-/// Opens raft-log's files in a directory. Also returns whether they existed, the offset up to which they are on disk,
-/// and what is missing after it.
+/// Opens raft-log's files in a directory. Also returns the offset up to which they are on disk, and what is missing
+/// after it.
 fn open_on_disk(
     dir: &Path,
     config: &LogConfig,
     expected: Expected,
-) -> Result<(Journal, bool, u64, Option<LostEnd>), LogError> {
+) -> Result<(Journal, u64, Option<LostEnd>), LogError> {
     let raft_config = Arc::new(raft_config(dir, config)?);
     let found = {
         // raft-log takes this lock again below. The lock on the data directory covers the gap.
@@ -492,7 +482,7 @@ fn open_on_disk(
         Some(end) => end,
         None => scan::sync_all(dir)?,
     };
-    Ok((log, found.end.is_some(), end, found.lost))
+    Ok((log, end, found.lost))
 }
 
 /// Runs `start` so that the threads it spawns have minimal timer slack. Linux would otherwise add 50 µs to
@@ -506,15 +496,15 @@ fn without_timer_slack<T>(start: impl FnOnce() -> T) -> T {
     started
 }
 
-/// Opens an in-memory log, and returns whether it already existed.
-fn open_in_memory(dir: &Path, log: &dyn SimulatedLog, expected: Expected) -> Result<bool, LogError> {
+fn open_in_memory(dir: &Path, log: &Arc<dyn SimulatedLog>, expected: Expected) -> Result<Journal, LogError> {
     if expected != Expected::Any && !log.exists() {
         return Err(LogError::missing_log(dir));
     }
     // A node treats a directory without chunk files as a lost log.
     let marker = dir.join(format!("in-memory.{LOG_CHUNK_EXTENSION}"));
     std::fs::write(&marker, "a simulation keeps this log in memory").map_err(LogError::io("write", &marker))?;
-    Ok(log.open())
+    log.open();
+    Ok(Journal::Simulated(Arc::clone(log)))
 }
 
 fn raft_config(dir: &Path, config: &LogConfig) -> Result<raft_log::Config, LogError> {

@@ -142,7 +142,6 @@ async fn flushed_records_survive_reopening() {
     let dir = store_dir().unwrap();
     {
         let mut store = open(dir.path());
-        assert!(store.created());
         store.save_vote(&vote(3)).await.unwrap();
         append(&mut store, (0..100).map(|index| entry(1, index))).await.unwrap();
         store.truncate_after(Some(id(1, 89))).await.unwrap();
@@ -152,7 +151,6 @@ async fn flushed_records_survive_reopening() {
         store.sync().await.unwrap();
     }
     let mut store = open(dir.path());
-    assert!(!store.created());
     assert_eq!(store.read_vote().await.unwrap(), Some(vote(3)));
     assert_eq!(store.read_committed().await.unwrap(), Some(id(3, 100)));
     assert_eq!((store.purged(), store.last()), (Some(position(1, 40)), Some(position(3, 119))));

@@ -55,7 +55,6 @@ pub(super) fn held_chunk_permits() -> Arc<Semaphore> {
 /// The state that all handles of a log share.
 pub(super) struct Inner {
     pub(super) dir: PathBuf,
-    pub(super) created: bool,
     /// Set if the directory is encrypted.
     pub(super) keyring: Option<Arc<Keyring>>,
     /// The log's end offset at opening, in the stream of all chunks; 0 for an in-memory log.

@@ -32,7 +32,6 @@ async fn a_power_cut_keeps_synced_records_and_any_prefix_of_the_rest() {
         let dir = store_dir().unwrap();
         let log = MemoryLog::held();
         let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
-        assert!(store.created());
         let (tx, rx) = TypeConfig::oneshot();
         store.append((0..5).map(|index| entry(1, index)), IOFlushed::signal(tx)).await.unwrap();
         log.complete();
@@ -44,7 +43,6 @@ async fn a_power_cut_keeps_synced_records_and_any_prefix_of_the_rest() {
         log.crash(keep);
         assert!(rx.await.unwrap().is_err(), "these entries were never reported as flushed");
         let mut store = LogStore::open(dir.path(), with(&log)).unwrap();
-        assert!(!store.created());
         assert_eq!(all(&mut store).await, (0..5 + keep as u64).map(|index| entry(1, index)).collect::<Vec<_>>());
     }
 }

@@ -219,8 +219,8 @@ impl SimulatedLog for MemoryLog {
         self.0.lock().exists
     }
 
-    fn open(&self) -> bool {
-        std::mem::replace(&mut self.0.lock().exists, true)
+    fn open(&self) {
+        self.0.lock().exists = true;
     }
 
     fn marks(&self) -> LogMarks {

@@ -3,7 +3,7 @@
 //!
 //! - The storage is measured twice a second, and the decisions of `replica::policy` are carried out.
 //! - A node that serves bounded reads keeps refreshing its proof of freshness.
-//! - Files of abandoned snapshot transfers are removed.
+//! - Files of abandoned snapshot transfers are removed, and idle memory is returned.
 //! - A state that did not fit at startup is loaded, even if there is nothing to apply.
 
 use std::path::Path;
@@ -17,7 +17,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::context::RaftContext;
-use super::idle;
+use super::log_store::LogStore;
 use super::peer::server::PeerServer;
 use super::read::barrier::{Freshness, ReadBarrier};
 use super::replication::snapshot_transfer::{LogHolds, Receiver};
@@ -79,7 +79,9 @@ pub(super) fn spawn(
     tasks.spawn_until_stopped(Task::critical("read freshness", freshness(barrier)));
     let failures = watch_for_fatal_errors(node.clone(), fatal, tasks.stopping().clone());
     tasks.spawn_until_stopped(Task::critical("raft failures", failures));
-    idle::spawn(node.log.clone(), node.state.clone(), tasks);
+    if !host::is_simulated() {
+        tasks.spawn_until_stopped(Task::critical("idle memory", release_memory(node.log.clone(), node.state.clone())));
+    }
 }
 
 /// Measures the storage, and carries out what the policy decides.
@@ -293,5 +295,43 @@ async fn watch_for_fatal_errors(node: Arc<RaftContext>, fatal: Fatal, shutdown: 
             fatal.raise(&format!("writing the log failed: {failure}"));
         }
         failure = stopped => if let Some(failure) = failure { fatal.raise(&format!("Raft stopped: {failure}")) },
+    }
+}
+
+/// How often the log cache is emptied, and freed memory is returned.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A node is idle if its log grows by less than this between two checks.
+const IDLE_BYTES_MAX: u64 = 256 * 1024;
+
+/// The use of the value cache is examined at every such number of checks.
+const VALUE_CACHE_CHECKS: u64 = 6;
+
+/// A smaller write buffer is not worth a checkpoint.
+const BUFFER_BYTES_MIN: usize = 4 * 1024 * 1024;
+
+/// Returns memory to the operating system that nothing will read.
+///
+/// Members and archives read a log entry within moments, so the log cache is emptied regularly. The write buffer is
+/// emptied once a node has few writes, and the value cache once reads are rare too. The state cache stays.
+async fn release_memory(log: LogStore, state: StateAccess) {
+    for check in 1..u64::MAX {
+        let appended = log.metrics().appended_bytes.get();
+        tokio::time::sleep(IDLE_CHECK_INTERVAL).await;
+        let is_idle = log.metrics().appended_bytes.get() - appended < IDLE_BYTES_MAX;
+        let log = log.clone();
+        let reader = state.reader();
+        if is_idle && reader.overlay_bytes() >= BUFFER_BYTES_MIN {
+            reader.request_checkpoint();
+        }
+        let release = move || {
+            log.evict_cache();
+            if is_idle && check.is_multiple_of(VALUE_CACHE_CHECKS) {
+                reader.clear_unused_caches();
+            }
+            // This returns what the previous check has freed.
+            host::memory::return_freed();
+        };
+        let _ = host::blocking(release).await;
     }
 }

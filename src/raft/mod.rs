@@ -9,13 +9,11 @@
 //! - An unknown outcome is never reported as a failure.
 
 mod batching;
-mod collector;
 mod config;
 mod context;
 mod early_commit;
 mod election;
 mod health;
-mod idle;
 mod leader_transfer;
 mod leadership;
 mod log_store;
@@ -70,7 +68,7 @@ pub use recover::{
     first_engine,
 };
 pub use rollback::findings::LostEntries;
-pub(crate) use rollback::markers::disputed_entry;
+pub(crate) use rollback::findings::disputed_entry;
 pub use store::state_store::AppliedTo;
 pub(crate) use witness::objects::{RaceOutcome, WitnessStore, WitnessStores};
 pub(crate) use witness::record::{WitnessLocation, WitnessReport};

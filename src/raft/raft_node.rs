@@ -3,16 +3,10 @@
 //! Every call has a deadline. Stopping ends every task that the node started. `open` starts the node. Identity and
 //! bootstrap are in `node`.
 
-mod auth;
-mod bootstrap;
 mod committed;
-mod findings;
 mod open;
 mod outage;
-mod peers;
 mod repair;
-mod retry;
-mod status;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,29 +15,33 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{Instant as _, RaftMetrics, ServerState};
 
 use super::context::RaftContext;
 use super::leader_transfer::{LeaderTransfer, LeaderTransferError};
 use super::leadership::{Leader, LeadershipChanges};
 use super::membership::change::{self as membership_change, ChangeError};
-use super::membership::quorum::Roster;
+use super::membership::quorum::{Roster, data_members};
 use super::peer::server::PeerServer;
 use super::read::barrier::{BarrierError, ReadBarrier};
 use super::read::grants::GrantPause;
 use super::store::state_store::AppliedTo;
 use crate::clock::{self, Instant};
 use crate::latest_value;
+use crate::raft::log_store::LogError;
+use crate::raft::proposer::ProposeError;
+use crate::raft::types::TypeConfig;
 use crate::replica::clocks::Clocks;
 use crate::replica::fatal::Fatal;
 use crate::replica::snapshot_store::SnapshotHandle;
 use crate::replica::space::DiskGauge;
-use crate::state::{Level, Mirrors, Quotas, StateReader, Targets, Users};
+use crate::state::command::Command;
+use crate::state::{Level, Mirrors, Outcome, Quotas, StateReader, Targets, Users};
 use crate::transport::PeerHandler;
 use crate::types::{InternalRevision, LogPosition, Member, NodeId, Term};
 
 pub use self::committed::CommittedError;
 pub use self::open::{OpenError, RaftIdentity};
-pub use self::status::{RaftRole, RaftStatus};
 pub(crate) use self::witness::WitnessStatus;
 
 /// The interval at which a requested snapshot is polled for.
@@ -364,6 +362,166 @@ impl RaftNode {
     /// This node's id.
     pub fn id(&self) -> NodeId {
         self.0.node.peers.me
+    }
+}
+
+impl RaftNode {
+    /// Whether an entry after `applied` in this node's log enables authentication. It may or may not be committed.
+    pub(crate) fn enables_auth_after(&self, applied: Option<LogPosition>) -> bool {
+        self.0.node.log.enables_auth_after(applied.map(|position| position.index))
+    }
+
+    /// Whether authentication is enabled, or may be: by an entry that is not applied yet, or in a state that this node
+    /// can't use.
+    pub(crate) fn may_have_auth(&self) -> bool {
+        let applied = self.reader().applied();
+        applied.users.auth_enabled()
+            || self.enables_auth_after(applied.position)
+            || self.integrity().is_out_of_service()
+    }
+
+    /// Returns once all entries of this node's log, and its committed mark, are on disk.
+    pub(crate) async fn sync_log(&self) -> Result<(), LogError> {
+        self.0.node.log.sync().await
+    }
+}
+
+impl RaftNode {
+    /// Proposes one command, and waits for its outcome until `deadline`. A follower forwards it in one hop. If the
+    /// leader or the connection fails meanwhile, a command with an idempotency key is sent once more.
+    ///
+    /// # Errors
+    /// [`ProposeError`]; only [`ProposeError::Unknown`] leaves open whether it was or will be applied.
+    pub(crate) async fn submit(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
+        if command.request.is_none() {
+            return self.propose_once(command, deadline).await;
+        }
+        Box::pin(self.propose_idempotent(command, deadline)).await
+    }
+
+    async fn propose_once(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
+        let mut outcomes = self.0.server.proposer.submit(vec![command], true, deadline).await?;
+        outcomes.pop().ok_or_else(|| ProposeError::Unknown("the outcome is missing".into()))
+    }
+
+    async fn propose_idempotent(&self, command: Command, deadline: Instant) -> Result<Outcome, ProposeError> {
+        let leadership = &self.0.node.leadership;
+        let leader = leadership.vote().leader_id;
+        let began = clock::now();
+        let first = self.propose_once(command.clone(), deadline).await;
+        if !matches!(first, Err(ProposeError::Unknown(_))) {
+            return first;
+        }
+        let timers = self.0.node.timers;
+        let failed_at = clock::now();
+        let retry_deadline = deadline.min(failed_at + timers.election_max);
+        // A leader that has used up most of the time is slow, and a second attempt would add to its load.
+        let has_time = deadline.saturating_duration_since(failed_at) > (deadline - began) / 4;
+        let leader_is_heard = async {
+            loop {
+                tokio::time::sleep(timers.heartbeat / 4).await;
+                if leadership.leader_heard(failed_at.elapsed()).id().is_some() {
+                    return;
+                }
+            }
+        };
+        let may_repeat = tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(retry_deadline) => false,
+            () = self.0.server.shutdown.cancelled() => false,
+            () = leadership.cut_off() => false,
+            () = leadership.replaced(leader) => true,
+            () = leader_is_heard, if has_time => true,
+        };
+        // Any failure of the second attempt says nothing about the first.
+        match may_repeat {
+            true => self.propose_once(command, deadline).await.ok().filter(Result::is_ok).map_or(first, Ok),
+            false => first,
+        }
+    }
+}
+
+/// Raft's state at one moment.
+#[derive(Debug, Clone)]
+pub struct RaftStatus {
+    /// openraft's metrics.
+    metrics: RaftMetrics<TypeConfig>,
+}
+
+/// The Raft role of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RaftRole {
+    /// Orders the writes.
+    Leader,
+    /// Follows and votes.
+    Follower,
+    /// Asks for votes.
+    Candidate,
+    /// Follows without a vote.
+    Learner,
+    /// Stopped.
+    Shutdown,
+}
+
+impl RaftStatus {
+    /// This node's role.
+    pub fn role(&self) -> RaftRole {
+        match self.metrics.state {
+            ServerState::Leader => RaftRole::Leader,
+            ServerState::Follower => RaftRole::Follower,
+            ServerState::Candidate => RaftRole::Candidate,
+            ServerState::Learner => RaftRole::Learner,
+            ServerState::Shutdown => RaftRole::Shutdown,
+        }
+    }
+
+    /// The current term.
+    pub fn term(&self) -> Term {
+        self.metrics.current_term
+    }
+
+    /// The leader this node knows.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.metrics.current_leader
+    }
+
+    /// Index of the last log entry.
+    pub fn last_log_index(&self) -> Option<u64> {
+        self.metrics.last_log_index
+    }
+
+    /// The last entry known to be committed.
+    pub fn committed(&self) -> Option<LogPosition> {
+        self.metrics.local_committed.map(Into::into)
+    }
+
+    /// The last entry covered by a snapshot.
+    pub fn snapshot(&self) -> Option<LogPosition> {
+        self.metrics.snapshot.map(Into::into)
+    }
+
+    /// The last entry removed from the log.
+    pub fn purged(&self) -> Option<LogPosition> {
+        self.metrics.purged.map(Into::into)
+    }
+
+    /// Every member: its id, its details, and whether it is a voter.
+    pub fn members(&self) -> Vec<(NodeId, Member, bool)> {
+        let membership = self.metrics.membership_config.membership();
+        let voters: Vec<NodeId> = membership.voter_ids().collect();
+        data_members(&self.metrics.membership_config)
+            .map(|(id, member)| (*id, member.clone(), voters.contains(id)))
+            .collect()
+    }
+
+    /// The last entry known to be replicated to a member; `None` unless this node is the leader.
+    pub fn matched(&self, id: NodeId) -> Option<LogPosition> {
+        self.metrics.replication.as_ref()?.get(&id)?.map(Into::into)
+    }
+
+    /// The time since a member last responded; `None` if it never has, or this node is not the leader.
+    pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
+        self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())
     }
 }
 

@@ -16,7 +16,6 @@ mod follower;
 mod leader;
 mod notifier;
 pub(super) mod outcomes;
-mod relays;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,11 +2,9 @@
 //!
 //! `peer_loop` runs the `probes` that each other member needs, and records their results in `contacts`. `watch` decides
 //! from these whether the leader or the `quorum` is lost. `monitor` decides whether this node is fit to lead, from
-//! `calls`, `commits`, `disk` and `serving`, and writes its `report`. `forwards` ends the wait for a failed leader.
+//! its calls, commits, `disk` and serving threads, and writes its `report`. `forwards` ends the wait for a failed
+//! leader.
 
-mod calls;
-mod check_rounds;
-mod commits;
 pub(super) mod contacts;
 pub(super) mod disk;
 pub(super) mod forwards;
@@ -15,5 +13,4 @@ pub(super) mod peer_loop;
 mod probes;
 pub(super) mod quorum;
 pub(super) mod report;
-mod serving;
 mod watch;

@@ -9,9 +9,9 @@
 //! Waiting requests are then rejected at once instead of at their deadlines.
 //!
 //! A member is *cut off* after several election timeouts without a reachable leader that has a quorum, and without a
-//! new term. With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A member
-//! that is cut off lets no request wait, so that its clients try another member. A member whose disk is too full for
-//! the leader's entries is cut off too, because its watches would stop without an error.
+//! new term. With pre-vote, a term starts only in a connected majority, so an election in progress does not count. A
+//! member that is cut off lets no request wait, so that its clients try another member. A member whose disk is too full
+//! for the leader's entries is cut off too, because its watches would stop without an error.
 //!
 //! Time is counted in steps, so that a pause of this process does not count.
 

@@ -35,10 +35,8 @@
 //!
 //! The log cannot distinguish a wiped directory from a new one. The identity file says whether there should be a log.
 
-mod append_watch;
 mod auth_entries;
 mod codec;
-mod deferred;
 mod end_mark;
 mod flush;
 mod journal;
@@ -47,7 +45,6 @@ mod origins;
 mod prefix;
 mod progress;
 mod scan;
-mod scrub;
 mod storage;
 #[cfg(test)]
 pub(super) mod tests;
@@ -76,14 +73,14 @@ use crate::{encryption, latest_value};
 
 pub use scan::LostEnd;
 
-pub(super) use append_watch::AppendWatch;
 pub(super) use auth_entries::last_auth_switch;
-pub(super) use deferred::DeferredReader;
 pub(super) use metrics::LogMetrics;
 pub(super) use origins::Origins;
 pub(super) use prefix::PrefixPurge;
+pub(super) use progress::AppendWatch;
 pub(super) use progress::LogProgress;
-pub(super) use scrub::LogScrub;
+pub(super) use scan::LogScrub;
+pub(super) use storage::DeferredReader;
 
 /// The items with which a test implements a log without files.
 pub mod simulated {

@@ -1,4 +1,4 @@
-//! Checks the chunk files, and repairs a torn tail, before raft-log opens them.
+//! Checks the chunk files, and repairs a torn tail, before raft-log opens them. [`LogScrub`] checks them later.
 //!
 //! # Torn tails
 //!
@@ -41,15 +41,15 @@
 //! A valid record, and anything before one, is never changed.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, BufReader, Read as _, Take, Write as _};
 use std::path::{Path, PathBuf};
 
 use raft_log::codeq::Decode;
 use raft_log::{RaftLogRecord, chunked_wal};
 
-use super::LogError;
 use super::codec::{self, CodecError, WalTypes};
-use crate::host::io_fault;
+use super::{LogError, LogStore, REPLAY_BUFFER_BYTES};
+use crate::host::{io_fault, page_cache};
 
 /// Every record ends in a checksum of this many bytes, four of which are a CRC. So a complete record ends in this many
 /// zeros only once in four billion.
@@ -407,6 +407,89 @@ pub(super) fn decode_record(bytes: &[u8]) -> io::Result<(RaftLogRecord<WalTypes>
     let mut rest = bytes;
     let record = RaftLogRecord::<WalTypes>::decode(&mut rest)?;
     Ok((record, bytes.len() - rest.len()))
+}
+
+/// A step ends with the record that reaches this many bytes.
+const STEP_BYTES: u64 = 4 * 1024 * 1024;
+
+/// The path of a chunk, the length of its fsynced part, and a reader of the rest of that part.
+type OpenChunk = (PathBuf, u64, Take<BufReader<File>>);
+
+/// A scrub of the chunks that existed when it began.
+///
+/// Rereads the fsynced part of the log from the disk while the node runs, and checks every record's checksum.
+///
+/// A scrub changes nothing and takes no lock. It skips chunks that are purged meanwhile.
+pub(crate) struct LogScrub {
+    /// The unread chunks with the length of their fsynced part, newest first.
+    chunks: Vec<(PathBuf, u64)>,
+    current: Option<OpenChunk>,
+    total_bytes: u64,
+}
+
+impl LogStore {
+    /// The files with fsynced records that are not purged.
+    pub(in crate::raft) fn needed_files(&self) -> Vec<PathBuf> {
+        let end = self.inner.context.origins.synced().max(self.inner.found_end);
+        self.inner.wal.read().log.files_before(end)
+    }
+
+    /// Starts a scrub. Blocks on the disk.
+    pub(in crate::raft) fn scrub(&self) -> Result<LogScrub, LogError> {
+        // Read the fsynced offset first, so that the listing has every chunk up to it. It is a record boundary.
+        let mut end = self.inner.context.origins.synced().max(self.inner.found_end);
+        let mut chunks = Vec::new();
+        for Chunk { start, path } in list(&self.inner.dir)?.into_iter().rev() {
+            if start < end {
+                chunks.push((path, end - start));
+                end = start;
+            }
+        }
+        Ok(LogScrub { total_bytes: chunks.iter().map(|(_, bytes)| bytes).sum(), chunks, current: None })
+    }
+}
+
+impl LogScrub {
+    /// The bytes that the whole scrub reads.
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.total_bytes
+    }
+
+    /// Checks the next records, and returns the bytes read; `None` at the end. Blocks on the disk.
+    ///
+    /// # Errors
+    /// [`LogError::Damaged`] for a corrupt or unreadable record; [`LogError::Io`] if a chunk can't be opened.
+    pub(crate) fn step(&mut self) -> Result<Option<u64>, LogError> {
+        let Some((path, bytes, mut reader)) =
+            self.current.take().map_or_else(|| self.open_next(), |at| Ok(Some(at)))?
+        else {
+            return Ok(None);
+        };
+        let before = reader.limit();
+        while reader.limit() > 0 && before - reader.limit() < STEP_BYTES {
+            let offset = bytes - reader.limit();
+            if let Err(error) = RaftLogRecord::<WalTypes>::decode(&mut reader) {
+                return Err(LogError::Damaged { file: path, offset, reason: error.to_string() });
+            }
+        }
+        let read = before - reader.limit();
+        self.current = (reader.limit() > 0).then_some((path, bytes, reader));
+        Ok(Some(read))
+    }
+
+    fn open_next(&mut self) -> Result<Option<OpenChunk>, LogError> {
+        while let Some((path, bytes)) = self.chunks.pop() {
+            page_cache::evict(&path);
+            match File::open(&path) {
+                Ok(file) => {
+                    return Ok(Some((path, bytes, BufReader::with_capacity(REPLAY_BUFFER_BYTES, file).take(bytes))));
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(LogError::io("open", &path)(error)),
+            }
+        }
+        Ok(None)
+    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,6 @@ pub(super) mod address_book;
 pub(super) mod compression;
 pub(super) mod messages;
 pub(super) mod peers;
-pub(super) mod refusal;
 pub(super) mod rejections;
 pub(super) mod server;
 pub(super) mod wire;

@@ -9,8 +9,8 @@ use openraft::error::{NetworkError, RPCError, Unreachable};
 
 use super::address_book::AddressBook;
 use super::compression::MessageCompressor;
+use super::messages::PeerRefusal;
 use super::messages::{Envelope, LeaderTimes, Request, Response, decode_timed_response, encode_request};
-use super::refusal::PeerRefusal;
 use crate::clock;
 use crate::raft::health::contacts::Contacts;
 use crate::raft::replication::commit_notices::CommitNotices;

@@ -291,7 +291,8 @@ impl ProposerLoop {
             if is_rejecting {
                 self.reject_waiting(if outage.lost_quorum { &ProposeError::NoQuorum } else { &ProposeError::NoLeader });
             }
-            // No command is forwarded to a leader that has long been silent, because the outcome would likely be unknown.
+            // No command is forwarded to a leader that has long been silent, because the outcome would likely be
+            // unknown.
             let leader = node.leadership.leader_heard(node.timers.leader_silence());
             // Switch to a new leader even before its first message arrives. That message does not wake this task, so
             // rounds that are stuck at the old leader would hold up all later commands.

@@ -19,7 +19,6 @@ use openraft::storage::RaftLogStorage as _;
 
 use super::access::Access;
 use super::former_members::{FormerMembers, RecoveryRecord};
-use super::salvage::{Placeholders, SalvageReport};
 use super::source::{OpenSource, blocking, listed, unreadable, unusable};
 use super::{InitialMember, RecoverError, Recovered, RevisionBump, Survey};
 use crate::clock;
@@ -33,11 +32,11 @@ use crate::replica::load::fill;
 use crate::replica::snapshot_store::{file_name, file_name_at};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, Draft, SharedWriter, SnapshotMeta, SnapshotReader, SnapshotSummary};
-use crate::state::{LoadError, PinnedState, Principal, StateConfig, StateMachine};
+use crate::state::{LoadError, LostValues, PinnedState, Principal, StateConfig, StateMachine};
 use crate::storage::{self, Values as _};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{
-    ClusterId, DesiredRole, FormerMember, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime,
+    ClusterId, DesiredRole, FormerMember, Key, LogIndex, LogPosition, Member, NodeId, Revision, Term, WallTime,
 };
 
 /// The subdirectories for the state store and for snapshots.
@@ -436,4 +435,80 @@ async fn begin_log(dir: &Path, position: LogPosition, config: LogConfig) -> Resu
 /// Fsyncs a directory.
 fn sync(folder: &Path) -> Result<(), RecoverError> {
     File::open(folder).and_then(|folder| folder.sync_all()).map_err(RecoverError::io("sync", folder))
+}
+
+/// The placeholders in a state that is being recovered.
+///
+/// Recovers from a snapshot in which some long values are corrupt.
+///
+/// They are loaded as placeholders. If they are only history, which a recovery compacts anyway, nothing is lost.
+/// Otherwise the operator must ask for a salvage, which deletes the keys that have no value.
+#[derive(Debug, Default)]
+pub(crate) struct Placeholders {
+    pub(crate) values: LostValues,
+    /// The replayed commands from the first one on that may have read one. Its outcome can change all later revisions.
+    doubtful_writes: u64,
+}
+
+/// What a salvage has lost.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+pub(crate) struct SalvageReport {
+    pub(crate) deleted_keys: Vec<Key>,
+    /// The writes that may have had another outcome in the old cluster.
+    pub(crate) doubtful_writes: u64,
+}
+
+impl Placeholders {
+    pub(super) fn new(values: LostValues) -> Self {
+        Self { values, doubtful_writes: 0 }
+    }
+
+    /// Applies an entry, and counts the commands that may read a placeholder.
+    pub(crate) fn apply_entry(
+        &mut self,
+        machine: &mut StateMachine,
+        position: LogPosition,
+        commands: &[Command],
+    ) -> Result<(), storage::Error> {
+        if self.values.is_empty() || commands.is_empty() {
+            return machine.apply_entry(position, commands).map(drop);
+        }
+        for command in commands {
+            machine.publish();
+            let may_read = self.values.prepare_replay(command, &machine.reader()).unwrap_or(true);
+            self.doubtful_writes += u64::from(may_read || self.doubtful_writes > 0);
+            machine.apply_entry(position, std::slice::from_ref(command))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the placeholders from the state. Fails if that loses anything, unless it `may_salvage`.
+    pub(super) fn remove(
+        self,
+        machine: &mut StateMachine,
+        raise: RevisionBump,
+        may_salvage: bool,
+    ) -> Result<SalvageReport, RecoverError> {
+        let Self { values, doubtful_writes } = self;
+        if values.is_empty() {
+            return Ok(SalvageReport::default());
+        }
+        let deleted_keys = machine.keys_without_value(&values)?;
+        let keeps_history = match raise {
+            RevisionBump::By(skipped) => skipped == 0,
+            RevisionBump::To(revision) => revision <= machine.applied().revision,
+        };
+        if !may_salvage && (!deleted_keys.is_empty() || doubtful_writes > 0 || keeps_history) {
+            return Err(RecoverError::Storage(storage::Error::Damaged(format!(
+                "these values are lost: {values} (current values: {}; later writes that may depend on them: \
+                 {doubtful_writes}). Prefer another member or a backup. On a running member, 'quorate verify' \
+                 may repair them. Otherwise give --salvage, which deletes the \
+                 keys without a value and compacts the history",
+                deleted_keys.len()
+            ))));
+        }
+        machine.force_delete(&deleted_keys, clock::wall())?;
+        machine.remove_history()?;
+        Ok(SalvageReport { deleted_keys, doubtful_writes })
+    }
 }

@@ -24,11 +24,9 @@
 //! directories.
 
 mod access;
-mod auth_status;
 mod build;
 mod former_members;
 mod outline;
-mod salvage;
 mod source;
 #[cfg(test)]
 pub(super) mod tests;
@@ -45,12 +43,12 @@ use crate::storage;
 use crate::types::{ClusterId, LogPosition, Member, NodeId, Revision, Term, WallTime};
 
 pub(crate) use access::Access;
-pub(crate) use auth_status::stored_auth_status;
+pub(crate) use build::SalvageReport;
 pub(crate) use build::{RecoveredState, create_cluster};
 pub use build::{begin_snapshot, first_engine};
 pub(crate) use former_members::FormerMembers;
 pub(crate) use outline::LogOutline;
-pub(crate) use salvage::SalvageReport;
+pub(crate) use source::stored_auth_status;
 pub(crate) use source::survey;
 
 /// Where the data comes from.

@@ -1,4 +1,4 @@
-//! Opens, verifies and counts the input of a recovery.
+//! Reads a stopped member's files: opens, verifies and counts the input of a recovery.
 //!
 //! The starting snapshot is read to its end. The entries after it must continue it without a gap or a conflict, as at a
 //! normal start.
@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use openraft::EntryPayload;
 
 use super::{DataSource, EntryCounts, RecoverError, Survey, SurveyedSnapshot};
-use crate::raft::log_store::{LogConfig, LogStore, LostEnd, READ_BYTES_MAX};
-use crate::raft::store::corrupt_log;
+use crate::raft::log_store::{LogConfig, LogStore, LostEnd, READ_BYTES_MAX, last_auth_switch};
 use crate::raft::store::membership::decode_membership;
+use crate::raft::store::startup;
 use crate::raft::types::{Entry, Membership};
 use crate::replica::snapshot_store::{EXTENSION, SnapshotHandle, SnapshotStoreError};
 use crate::state::LostValues;
-use crate::state::snapshot::{self, SnapshotError};
+use crate::state::snapshot::{self, SnapshotError, SnapshotReader};
 use crate::types::{ClusterId, LogIndex, LogPosition, Member, NodeId, WallTime};
 
 /// The opened input of a recovery.
@@ -166,7 +166,7 @@ impl OpenSource {
                     let open = || LogStore::open_for_recovery(&dir.join("log"), config.clone());
                     let (log, lost_end) = match open() {
                         Err(error) if error.is_damage() => {
-                            corrupt_log::repair(&dir, cluster, error).and_then(|()| open())
+                            startup::repair_log(&dir, cluster, error).and_then(|()| open())
                         }
                         opened => opened,
                     }?;
@@ -308,4 +308,26 @@ pub(super) async fn blocking<T: Send + 'static>(
 ) -> Result<T, RecoverError> {
     let panicked = |error: tokio::task::JoinError| RecoverError::io("access", Path::new("the disk"))(error.into());
     tokio::task::spawn_blocking(work).await.map_err(panicked)?
+}
+
+/// Takes the last command in the log that enables or disables authentication, or else the newest snapshot. It can't
+/// see whether that command was rejected. Blocks on the disk.
+///
+/// Reads from a member's files whether authentication is enabled. It opens neither the log nor the state store, so it
+/// is safe beside a running node.
+pub(crate) fn stored_auth_status(data_dir: &Path) -> Result<bool, RecoverError> {
+    let mut snapshots = Vec::new();
+    for path in snapshot_files(&data_dir.join("snapshots"))? {
+        let reader = SnapshotReader::open(&path).map_err(|error| unusable(&path, error.into()))?;
+        snapshots.push((reader.meta().position, reader, path));
+    }
+    let newest = snapshots.into_iter().max_by_key(|(position, ..)| *position);
+    let after = newest.as_ref().and_then(|(position, ..)| *position);
+    match (last_auth_switch(&data_dir.join("log"), after)?, newest) {
+        (Some(is_enabled), _) => Ok(is_enabled),
+        (None, Some((_, reader, path))) => {
+            reader.without_sha256().auth_enabled().map_err(|error| unusable(&path, error.into()))
+        }
+        (None, None) => Ok(false),
+    }
 }

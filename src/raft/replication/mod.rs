@@ -1,7 +1,6 @@
 //! Replicates the log to other members: appends, heartbeats, commit notices and snapshot transfer.
 
 pub(super) mod commit_notices;
-mod disk_check;
 pub(super) mod heartbeat;
 pub(super) mod network;
 pub(super) mod pipeline;

@@ -5,4 +5,3 @@
 pub(super) mod findings;
 mod history_check;
 pub(super) mod lost_entries;
-pub(super) mod markers;

@@ -7,13 +7,10 @@
 
 pub(super) mod adapter;
 pub(super) mod candidate;
-mod fence;
-mod highest;
 mod leader;
 pub(super) mod objects;
 mod progress;
 pub(super) mod record;
-mod rollback;
 pub(super) mod series;
 pub(super) mod state;
 pub(super) mod task;

@@ -117,32 +117,32 @@ impl RaftNode {
 
     /// Notifies of changes to the backup targets.
     pub fn targets(&self) -> latest_value::Receiver<Targets> {
-        self.0.node.state.targets()
+        self.0.node.state.targets.clone()
     }
 
     /// The format level of the cluster, as far as it is applied here.
     pub fn levels(&self) -> latest_value::Receiver<Level> {
-        self.0.node.state.levels()
+        self.0.node.state.levels.clone()
     }
 
     /// The quotas as of their last declaration, count or removal. [`Self::reader`] has the current usage.
     pub fn quotas(&self) -> latest_value::Receiver<Quotas> {
-        self.0.node.state.quotas()
+        self.0.node.state.quotas.clone()
     }
 
     /// Notifies of changes to users, roles and tokens.
     pub fn users(&self) -> &latest_value::Receiver<Users> {
-        self.0.node.state.users()
+        &self.0.node.state.users
     }
 
     /// Notifies of changes to mirrors and feeds.
     pub fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
-        self.0.node.state.mirrors()
+        self.0.node.state.mirrors.clone()
     }
 
     /// Notifies of changes to internal records, such as leases.
     pub fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
-        self.0.node.state.internal_revisions()
+        self.0.node.state.internal_revisions.clone()
     }
 
     /// The leader, as far as this node knows.

@@ -33,12 +33,12 @@ impl From<&Applied> for AppliedTo {
 pub(in crate::raft) struct StateAccess {
     reader: Arc<ArcSwap<StateReader>>,
     applied: latest_value::Receiver<AppliedTo>,
-    targets: latest_value::Receiver<Targets>,
-    levels: latest_value::Receiver<Level>,
-    quotas: latest_value::Receiver<Quotas>,
-    internal_revisions: latest_value::Receiver<InternalRevision>,
-    users: latest_value::Receiver<Users>,
-    mirrors: latest_value::Receiver<Mirrors>,
+    pub(in crate::raft) targets: latest_value::Receiver<Targets>,
+    pub(in crate::raft) levels: latest_value::Receiver<Level>,
+    pub(in crate::raft) quotas: latest_value::Receiver<Quotas>,
+    pub(in crate::raft) internal_revisions: latest_value::Receiver<InternalRevision>,
+    pub(in crate::raft) users: latest_value::Receiver<Users>,
+    pub(in crate::raft) mirrors: latest_value::Receiver<Mirrors>,
     pub(in crate::raft) snapshots: Arc<SnapshotStore>,
     pub(in crate::raft) integrity: Integrity,
     pub(in crate::raft) outcomes: AwaitedOutcomes,
@@ -77,30 +77,6 @@ impl StateAccess {
 
     pub(in crate::raft) fn applied(&self) -> latest_value::Receiver<AppliedTo> {
         self.applied.clone()
-    }
-
-    pub(in crate::raft) fn targets(&self) -> latest_value::Receiver<Targets> {
-        self.targets.clone()
-    }
-
-    pub(in crate::raft) fn levels(&self) -> latest_value::Receiver<Level> {
-        self.levels.clone()
-    }
-
-    pub(in crate::raft) fn quotas(&self) -> latest_value::Receiver<Quotas> {
-        self.quotas.clone()
-    }
-
-    pub(in crate::raft) fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
-        self.internal_revisions.clone()
-    }
-
-    pub(in crate::raft) fn users(&self) -> &latest_value::Receiver<Users> {
-        &self.users
-    }
-
-    pub(in crate::raft) fn mirrors(&self) -> latest_value::Receiver<Mirrors> {
-        self.mirrors.clone()
     }
 }
 

@@ -61,7 +61,6 @@ pub use internal::mirrors::{
     Mirrors, SourceLease,
 };
 pub use internal::quotas::{QUOTA_PREFIXES_BYTES_MAX, QUOTAS_MAX, Quota, QuotaChange, Quotas};
-pub(crate) use internal::responses::ResponseUsage;
 pub use level::Level;
 pub use mvcc::record::{Change, Record, RecordMeta, RemovedRecords, VersionedRecord};
 pub use mvcc::schema::Applied;

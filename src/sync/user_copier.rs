@@ -39,10 +39,6 @@ impl From<WriteError> for CopyError {
 /// Why the source did not export its users, and what to do.
 pub(super) fn export_failure(error: &Error) -> String {
     let why = match error.code() {
-        Some(Code::NotFound) => {
-            "the source runs a release that can't export users; upgrade it, and run 'quorate level raise' there"
-                .to_owned()
-        }
         Some(Code::Unauthenticated | Code::PermissionDenied) => {
             format!("--remote-token-file must contain the token of an administrator of the source: {error}")
         }
@@ -186,19 +182,4 @@ impl UserCopier {
 
 fn unreadable(why: &str) -> String {
     format!("the source's export of users can't be read ({why}); upgrade this cluster to the source's release")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_source_without_the_export_is_reported_as_an_earlier_release() {
-        let problem = serde_json::json!({
-            "type": "urn:quorate:problem:not_found", "title": "", "status": 404, "detail": "no such endpoint",
-            "code": "not_found", "retryable": false, "outcome": "not_applied", "request_id": "1",
-        });
-        let why = export_failure(&Error::Refused(serde_json::from_value(problem).unwrap()));
-        assert!(why.contains("runs a release that can't export users; upgrade it"), "{why}");
-    }
 }

@@ -1,8 +1,8 @@
 //! Authorization of a whole command: its credential, its operation, and what its rejection may disclose.
 //!
-//! From [`Command::authorized_at`] on, `apply` runs these checks on the state at the command's log position. Below that
-//! level a node runs them before it proposes ([`StateView::authorize`]), because old entries must replay with their old
-//! outcomes. Permissions on keys are in `users` and `permissions`.
+//! From [`Level::CHECKED_APPLY`] on, `apply` runs these checks on the state at the command's log position. Older entries
+//! were checked before they were proposed, and replay with their old outcomes. Permissions on keys are in `users` and
+//! `permissions`.
 
 use bytes::Bytes;
 
@@ -36,6 +36,7 @@ const SAMPLE_GROWTH: usize = 20;
 /// How many keys are examined before a shared lease is revoked. Only its owner may revoke a larger one.
 pub(in crate::state) const SHARED_REVOKE_KEYS_MAX: usize = if cfg!(test) { 4 * KEYS_AT_ONCE } else { TXN_KEYS_MAX };
 
+#[cfg(test)]
 impl Command {
     /// The lowest format level whose `apply` runs all checks that this command needs.
     pub(crate) fn authorized_at(&self) -> Level {

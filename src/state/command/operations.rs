@@ -23,10 +23,6 @@ use crate::state::mvcc::schema::Applied;
 use crate::types::limits::REQUEST_BYTES_CEILING;
 use crate::types::{Revision, WallTime};
 
-/// The most bytes of keys and values that are proposed below [`Level::LARGE_TXNS`]. With the other entries of an append,
-/// they fit into a peer message of 0.2.0.
-const PROPOSED_BYTES_MAX: usize = 24 * 1024 * 1024;
-
 macro_rules! operations {
     (pub enum Operation { $($(#[$doc:meta])* $variant:ident($payload:ty),)+ }) => {
         /// What a command does.
@@ -111,12 +107,6 @@ impl Operation {
 
     pub(in crate::state) fn needs_lost_value(&self, lost: &LostValueCheck<'_>) -> bool {
         dispatch!(self, payload => payload.needs_lost_value(lost))
-    }
-
-    /// Whether the operation must not be proposed below [`Level::LARGE_TXNS`].
-    pub(crate) fn is_large(&self) -> bool {
-        self.check_storable(Level::FIRST).is_err()
-            || self.txn().is_some_and(|txn| txn.size().bytes > PROPOSED_BYTES_MAX || txn.has_many_operations())
     }
 
     /// Rejects a value that no snapshot could hold. Once applied, it would make every later snapshot fail on every

@@ -6,7 +6,6 @@
 //! [`Level::CHECKED_APPLY`] on, each user has a share of that capacity. Finding a response is in `lookup`.
 
 mod lookup;
-mod usage;
 
 use std::collections::BTreeMap;
 
@@ -14,7 +13,6 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub(in crate::state) use self::lookup::find_reply;
-pub(crate) use self::usage::ResponseUsage;
 use super::internal_keys::{InternalChanges, InternalKey, ResponseShareKey};
 use crate::codec::binary;
 use crate::state::command::rejection::{Rejection, TxnAbort};

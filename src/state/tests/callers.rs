@@ -15,11 +15,10 @@ use crate::types::{InternalRevision, KeyRange, LeaseId, Revision, Selector, Term
 
 const NOT_SIGNED_IN: Outcome = Err(Rejection::Denied(Denial::NotSignedIn));
 
-/// A cluster at one level. Below format level 9 it checks and logs commands as a node does.
+/// A cluster at one level. At an old level it checks and logs commands as the nodes that wrote such logs did.
 struct Cluster {
     harness: Harness,
     now: WallTime,
-    usage: ResponseUsage,
 }
 
 fn at_each_level(test: impl Fn(Cluster)) {
@@ -30,7 +29,7 @@ fn at_each_level(test: impl Fn(Cluster)) {
 
 impl Cluster {
     fn new(level: Level) -> Self {
-        let mut cluster = Self { harness: Harness::new(), now: WallTime::new(1_000), usage: ResponseUsage::default() };
+        let mut cluster = Self { harness: Harness::new(), now: WallTime::new(1_000) };
         cluster.system(Operation::Raise(level));
         cluster
     }
@@ -59,14 +58,10 @@ impl Cluster {
         if level >= Level::CHECKED_APPLY {
             return self.harness.run(command);
         }
-        if let Some(request) = &mut command.request {
-            match (view.stored_name(&users, principal, request).unwrap(), principal.user()) {
-                (Some(name), _) => request.key = name,
-                (None, Some(user)) if view.are_responses_nearly_full().unwrap() => {
-                    self.usage.check(&view, user, self.now).unwrap()?;
-                }
-                (None, _) => {}
-            }
+        if let Some(request) = &mut command.request
+            && let Some(name) = view.stored_name(&users, principal, request).unwrap()
+        {
+            request.key = name;
         }
         command.principal = command.principal.for_level(level);
         self.harness.run(command).map_err(|rejection| users.redact(principal, rejection))
@@ -547,17 +542,14 @@ fn a_rejection_discloses_nothing_that_the_caller_may_not_read() {
 
 #[test]
 fn one_user_cannot_fill_the_stored_responses_for_everybody() {
-    at_each_level(|mut cluster| {
+    for mut cluster in [Level::CHECKED_APPLY, Level::OWN_CLAIMS].map(Cluster::new) {
         cluster.enable();
         let eve = cluster.user("eve", &["read:"]);
         let bob = cluster.user("bob", &["write:"]);
         let outcomes: Vec<Outcome> =
             (0..3 * RESPONSES_MAX).map(|number| cluster.write_once(&eve, &format!("e{number}"), get("k"))).collect();
         let stored = outcomes.iter().filter(|outcome| outcome.is_ok()).count() as u64;
-        assert_eq!(
-            stored,
-            if cluster.applied().level >= Level::CHECKED_APPLY { RESPONSES_MAX } else { RESPONSES_MAX - 1 }
-        );
+        assert_eq!(stored, RESPONSES_MAX);
         assert_eq!(outcomes.last(), Some(&Err(Rejection::TooManyAnswers { limit: RESPONSES_MAX })));
         cluster.write_once(&bob, "b", put_op("k", "v")).unwrap();
         assert_eq!(cluster.write_once(&eve, "e0", get("k")), outcomes[0], "a retry is still answered");
@@ -565,7 +557,7 @@ fn one_user_cannot_fill_the_stored_responses_for_everybody() {
         assert!(cluster.write_once(&eve, "later", get("k")).is_err());
         cluster.now = WallTime::new(cluster.now.get() + RETENTION_MS);
         cluster.write_once(&eve, "later", get("k")).unwrap();
-    });
+    }
 }
 
 #[test]

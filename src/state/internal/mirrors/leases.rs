@@ -13,17 +13,16 @@ use crate::state::access::permissions::{KeySpan, Permission};
 use crate::state::apply::txn::{TxnContext, TxnEffects, commit_effects};
 use crate::state::command::rejection::{Rejection, TxnAbort};
 use crate::state::internal;
-use crate::state::internal::internal_keys::{self, InternalChanges, InternalKey, RecordKey};
+use crate::state::internal::internal_keys::{InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;
 use crate::state::mvcc::record::Change;
-use crate::state::mvcc::scan::LiveScan;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::store::Store;
 use crate::state::read::view::StateView;
-use crate::storage::{Error, Order};
+use crate::storage::Error;
 use crate::types::fencing::UNSEEN_REVISIONS;
 use crate::types::limits::{JSON_INTEGER_MAX, TTL_SECONDS_MAX};
-use crate::types::{Key, KeyRange, LeaseId, Revision, WallTime};
+use crate::types::{Key, LeaseId, Revision, WallTime};
 
 /// The kinds of internal records of this module: the first byte of their keys on disk.
 const SOURCE_LEASE: u8 = 20;
@@ -104,21 +103,6 @@ impl StateView {
         let found: Option<(Key, SourceLease)> =
             internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.internal_revision)?;
         Ok(found.map(|(_, lease)| lease))
-    }
-
-    /// Whether a key of a mirror has a lease that a promotion at format level 9 would shorten. Blocks on the disk.
-    pub(crate) fn has_long_source_lease(&self, mirror: &str) -> Result<bool, Error> {
-        let range = KeyRange::prefix(lease_prefix(mirror)).map_err(|error| Error::Damaged(error.to_string()))?;
-        let space = &self.store.internal;
-        let at = internal_keys::revision_of(self.internal_revision);
-        let mut scan = LiveScan::new(space, &range, at, Order::Ascending, KEYS_AT_ONCE);
-        while let Some((key, live)) = scan.next()? {
-            let (_, lease): (Key, SourceLease) = internal::decode(&space.value(&key, live)?)?;
-            if lease.ttl_ms > UNKNOWN_TTL_MS {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 }
 

@@ -91,11 +91,8 @@ fn from_level_ten_a_promotion_keeps_a_long_ttl_and_takes_its_revision_from_the_c
     for (level, days, revision) in [(9, 90, 1_000_005_001), (10, 400, 6_431_040_000_001)] {
         let mut harness = mirrored();
         harness.done(operation(Operation::Raise(Level::new(level))));
-        let has_long_lease = |harness: &Harness| harness.machine.reader().view().has_long_source_lease("m").unwrap();
         harness.done(take_leased(10, 11, &[("m/1", source_lease(6, 90 * DAY_MS, 11))]));
-        assert!(!has_long_lease(&harness));
         harness.done(take_leased(11, 5_000, &[("m/1", source_lease(7, 400 * DAY_MS, 20))]));
-        assert!(has_long_lease(&harness));
         harness.done(Command { proposed_at, ..remove() });
         assert_eq!(
             (ttl_ms(&harness, "m/1"), meta(&harness, "m/1").mod_revision.get()),

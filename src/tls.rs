@@ -27,7 +27,7 @@ mod verifier;
 
 pub(crate) use ca::hosts_in;
 pub use ca::{CertificateAuthority, IssuedCertificate};
-pub use client::{ClientTls, remedy};
+pub use client::ClientTls;
 pub(crate) use client::{certificate_rejection, explain};
 pub(crate) use errors::{describe, is_untrusted};
 pub(crate) use expiry::ChainLink;
@@ -41,18 +41,12 @@ pub use settings::TlsFiles;
 pub(crate) use settings::{PeerIdentity, TlsSettings, TlsVersion};
 pub use stream::Stream;
 
-/// The error message if [`has_roots`] is false.
-pub const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \
+/// The error message for a system without root certificates.
+pub(crate) const NO_ROOTS: &str = "this machine has no root certificates, so no https:// server can be verified; install them (the package \
                             ca-certificates), or set SSL_CERT_FILE to a CA bundle";
 
 /// Selects ring as the crypto provider of the process. Idempotent.
 pub fn install() {
     // An error means that a provider is already installed. Nothing else in this program installs one, so it is ring.
     let _ = crypto::default_provider().install_default();
-}
-
-/// Whether the system has root certificates. Without them, a client needs its own CA file.
-#[must_use]
-pub fn has_roots() -> bool {
-    !rustls_native_certs::load_native_certs().certs.is_empty()
 }

@@ -1,6 +1,6 @@
 //! Client calls for browsing: the key tree, key search, the history of a key, leases, locks, own permissions and audit search.
 //!
-//! Each call returns one page. A node of an earlier release rejects these requests.
+//! Each call returns one page.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Client calls for past changes, their writers, and their undo. A node of an earlier release rejects them.
+//! Client calls for past changes, their writers, and their undo.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub(crate) struct ChangesQuery {
 }
 
 /// The parameters of `/v1/undo`. Every request repeats them. A node rejects parameters that it does not know,
-/// so an older one never takes another mode for a rewind.
+/// so 0.4.0 never takes another mode for a rewind.
 #[derive(Debug, Clone)]
 pub(crate) struct UndoQuery {
     /// `prefix` or `key`, with its value.

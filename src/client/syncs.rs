@@ -10,9 +10,7 @@ use super::kv::SEGMENT;
 use super::{Client, Error, Response};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Name, Revision};
-use crate::wire::{
-    Code, LeaderSyncsReply, LeaseReply, LeasesReply, StandbyReply, SyncDeclaration, SyncInfo, SyncsReply,
-};
+use crate::wire::{LeaderSyncsReply, LeaseReply, LeasesReply, StandbyReply, SyncDeclaration, SyncInfo, SyncsReply};
 
 /// An action on a mirror or feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,11 +37,6 @@ impl SyncAction {
             Self::Promote => "promote",
         }
     }
-}
-
-/// The query parameter that makes a mirror copy users. Earlier releases reject it, so it is sent only if it is set.
-fn copy_users_parameter(copies_users: bool) -> &'static str {
-    if copies_users { "&copy_users=true" } else { "" }
 }
 
 impl Client {
@@ -88,7 +81,7 @@ impl Client {
         copies_users: bool,
     ) -> Result<Response<SyncInfo>, Error> {
         let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
-        let query = format!("overwrite={overwrites}&paused={is_paused}{}", copy_users_parameter(copies_users));
+        let query = format!("overwrite={overwrites}&paused={is_paused}&copy_users={copies_users}");
         let call = Call::write(Method::PUT, format!("/v1/syncs/{name}?{query}"));
         let json = HeaderValue::from_static("application/json");
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
@@ -130,8 +123,7 @@ impl Client {
         copies_users: bool,
     ) -> Result<(), Error> {
         let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
-        let call =
-            Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true{}", copy_users_parameter(copies_users)));
+        let call = Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true&copy_users={copies_users}"));
         let json = HeaderValue::from_static("application/json");
         self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await.map(drop)
     }
@@ -143,7 +135,7 @@ impl Client {
 
     /// A linearizable read that needs no permission and reads no key. Returns the revision.
     pub(crate) async fn read_barrier(&self) -> Result<Revision, Error> {
-        // List the leases after the largest id that earlier releases accept. Only the response's revision is used.
+        // List the leases after the largest id. Only the response's revision is used.
         let target = format!("/v1/leases?after={JSON_INTEGER_MAX}&limit=1");
         Ok(self.call(Call::read(Method::GET, target)).await?.json::<LeasesReply>()?.revision)
     }
@@ -159,10 +151,6 @@ impl Client {
     /// The TTL in seconds of the lease that a key is attached to. Permission to read the key is enough.
     pub(crate) async fn lease_ttl(&self, lease: LeaseId, key: &Key) -> Result<u64, Error> {
         let target = format!("/v1/leases/{lease}?key={}", percent_encode(key.as_ref(), SEGMENT));
-        match self.call(Call::read(Method::GET, target)).await {
-            // Earlier releases reject the `key` parameter, so ask again without it.
-            Err(error) if error.code() == Some(Code::BadRequest) => Ok(self.lease(lease).await?.value.ttl_seconds),
-            reply => Ok(reply?.json::<LeaseReply>()?.value.ttl_seconds),
-        }
+        Ok(self.call(Call::read(Method::GET, target)).await?.json::<LeaseReply>()?.value.ttl_seconds)
     }
 }

@@ -132,7 +132,7 @@ impl Client {
         self.call(json_write(Method::PUT, user_path(name), request)?).await?.json()
     }
 
-    /// Grants and revokes roles of a user atomically, and keeps the others. Requires format level 10.
+    /// Grants and revokes roles of a user atomically, and keeps the others.
     ///
     /// # Errors
     /// [`Error`].
@@ -188,7 +188,7 @@ impl Client {
         self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
     }
 
-    /// Grants and revokes permissions of a role atomically, and keeps the others. Requires format level 10.
+    /// Grants and revokes permissions of a role atomically, and keeps the others.
     ///
     /// # Errors
     /// [`Error`].

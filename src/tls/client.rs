@@ -48,7 +48,7 @@ pub(crate) fn certificate_rejection(error: &(dyn std::error::Error + 'static)) -
 
 /// What a client can do about a TLS error; `None` for other errors.
 #[must_use]
-pub fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
+fn remedy(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     Some(match tls_error(error)? {
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "its certificate is not signed by a trusted CA: pass the CA certificate (--cacert)"

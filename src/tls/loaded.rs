@@ -107,7 +107,7 @@ impl LoadedTls {
             }
         }
         if identity == PeerIdentity::Name {
-            // Older releases speak only TLS 1.3 between members.
+            // Members that identify each other by name speak only TLS 1.3.
             let tls13 = TlsSettings { min_version: Some(TlsVersion::Tls13), ..TlsSettings::default() };
             provider = Arc::new(crypto::provider(&tls13)?);
         }

@@ -82,7 +82,6 @@ pub use lifecycle::recover::{
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
 pub(crate) use lifecycle::restore::{BuiltRestore, ClusterBuilder, OverlappedRestore};
 pub(crate) use lifecycle::restore::{access_at, state_of_snapshot, unchecked_state_at};
-pub use lifecycle::start_error::StartError;
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,
     NewMember, Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
@@ -93,6 +92,7 @@ pub use request::{Consistency, ReadError, ReadOptions, ReadView, WriteError};
 pub(crate) use startup::open::check_directory;
 pub(crate) use startup::operator_bootstrap::{BootstrapStatus, NewBootstrap};
 pub(crate) use startup::search_state::SearchSettings;
+pub use startup::start_error::StartError;
 pub(crate) use startup::survey::{StoredMember, peek_member};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
 pub(crate) use trends::STEP as SERIES_STEP;

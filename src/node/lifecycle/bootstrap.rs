@@ -48,10 +48,10 @@ pub(in crate::node) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pause between attempts. It is short, because an attempt costs only one small call per member.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A warning with the reason for the wait is logged once per this many failed attempts.
-pub(super) const ATTEMPTS_PER_NOTICE: u32 = 25;
+pub(in crate::node) const ATTEMPTS_PER_NOTICE: u32 = 25;
 
 pub(in crate::node) const UNEXPECTED: &str = "its response does not match the request";
 
@@ -64,7 +64,7 @@ pub(in crate::node) enum Request {
     Probe,
     /// Assigns an identity to a node. The [`initial_level`] and the initial members may follow.
     Adopt(Identity),
-    /// Asks a node which etcd member its data was migrated from (`takeover`).
+    /// Asks a node which etcd member its data was migrated from (`startup::takeover`).
     EtcdOrigin,
 }
 

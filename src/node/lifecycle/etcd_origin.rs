@@ -1,7 +1,7 @@
 //! The file `etcd-origin`: what a migration found in the data directory of one etcd member.
 //!
 //! Each member migrates its own directory, so the copies can differ. [`choose`] selects the one that the cluster starts
-//! with. `takeover` exchanges these records at the first start.
+//! with. `startup::takeover` exchanges these records at the first start.
 
 use std::path::Path;
 use std::{fs, io};
@@ -52,11 +52,11 @@ pub(crate) struct EtcdOrigin {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CopyChoice {
     /// The copy that the cluster starts with.
-    pub(super) cluster: ClusterId,
+    pub(in crate::node) cluster: ClusterId,
     /// The highest applied index of etcd among the copies.
-    pub(super) applied: u64,
+    pub(in crate::node) applied: u64,
     /// The other copies. Only their nodes may take an initial member id: a node that migrates again may have voted.
-    pub(super) replaced: Vec<ClusterId>,
+    pub(in crate::node) replaced: Vec<ClusterId>,
 }
 
 impl EtcdOrigin {
@@ -112,7 +112,7 @@ impl EtcdOrigin {
 }
 
 /// Selects the newest copy of a voter, given the records of all members. Fails if it may lack a committed write.
-pub(super) fn choose(all: &[EtcdOrigin]) -> Result<CopyChoice, String> {
+pub(in crate::node) fn choose(all: &[EtcdOrigin]) -> Result<CopyChoice, String> {
     let voters = || all.iter().filter(|origin| origin.me.votes);
     let newest = voters().max_by_key(|origin| (origin.applied, origin.me.id)).ok_or("etcd has no voter")?;
     let name = &newest.me.member.name;

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use super::rejoin::join_requests;
 use super::search::Search;
+use super::start_error::StartError;
 use super::{FirstMembership, PeerWait, Startup};
 use crate::host::tasks::Task;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::requests::JoinRequest;
 use crate::node::lifecycle::etcd_origin::EtcdOrigin;
-use crate::node::lifecycle::start_error::StartError;
 use crate::node::membership::{self, JoinError};
 use crate::raft::RaftNode;
 use crate::types::NodeId;

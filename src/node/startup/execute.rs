@@ -3,7 +3,9 @@
 use super::plan::{Settings, Step, plan};
 use super::rejoin::rejoin;
 use super::search::Search;
+use super::start_error::StartError;
 use super::survey::Survey;
+use super::takeover::take_over;
 use super::{FirstMembership, PeerWait, Startup, discovery};
 use crate::host::data_files::QUARANTINED;
 use crate::node::cluster::neighbours::Neighbours;
@@ -11,8 +13,6 @@ use crate::node::datadir::directory::Identity;
 use crate::node::datadir::requests::JoinRequest;
 use crate::node::lifecycle::bootstrap::BootstrapError;
 use crate::node::lifecycle::config::Origin;
-use crate::node::lifecycle::start_error::StartError;
-use crate::node::lifecycle::takeover::take_over;
 use crate::node::membership;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;

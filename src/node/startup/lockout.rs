@@ -2,9 +2,9 @@
 //!
 //! The first upgraded node refuses to start instead, until the operator has chosen.
 
+use super::start_error::StartError;
 use crate::node::access::AccessPolicy;
 use crate::node::datadir::directory::{Directory, Identity};
-use crate::node::lifecycle::start_error::StartError;
 use crate::raft::{self, RaftNode};
 
 fn is_at_risk(directory: &Directory, access: &AccessPolicy) -> bool {

@@ -2,7 +2,7 @@
 //!
 //! `survey` reads the data directory. `plan` turns its facts and the settings into one step, without any I/O. `execute`
 //! takes that step, adds the result to the survey, and plans again. `open` makes the first plan, also for
-//! `quorate config check`.
+//! `quorate config check`. `start` runs all of that, and then spawns the background tasks.
 
 mod archive_check;
 mod completion;
@@ -15,8 +15,11 @@ mod plan;
 pub(super) mod rejoin;
 mod search;
 pub(super) mod search_state;
+mod start;
+pub(super) mod start_error;
 mod stores;
 pub(super) mod survey;
+mod takeover;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

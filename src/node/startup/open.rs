@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 
 use super::plan::{Data, Refusal, Settings, Source, Step, plan};
 use super::search_state::SearchSettings;
+use super::start_error::StartError;
 use super::survey::Survey;
 use super::{archive_check, lockout};
 use crate::encryption::MasterKeys;
@@ -16,7 +17,6 @@ use crate::node::datadir::lineage::TokenDigest;
 use crate::node::datadir::{preflight, quarantine, swap};
 use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::lifecycle::config::NodeConfig;
-use crate::node::lifecycle::start_error::StartError;
 use crate::node::options::NodeOptions;
 
 /// What a node that is open keeps for its start.

@@ -18,12 +18,12 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric as _};
 use prometheus_client::metrics::gauge::ConstGauge;
 
+use super::start_error::StartError;
 use crate::node::context::Context;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
 use crate::node::datadir::{cleanup, quarantine};
 use crate::node::lifecycle::config::{NodeConfig, Origin};
-use crate::node::lifecycle::start_error::StartError;
 use crate::node::membership::{self, Join};
 use crate::types::ClusterId;
 

@@ -5,12 +5,12 @@
 use std::io;
 use std::time::Duration;
 
+use super::start_error::StartError;
 use super::{PeerWait, Startup};
 use crate::host;
 use crate::host::runtime_thread::run_on;
 use crate::node::datadir::directory::Identity;
 use crate::node::lifecycle::etcd_origin::EtcdOrigin;
-use crate::node::lifecycle::start_error::StartError;
 use crate::raft::{LogStore, OpenError, RaftIdentity, RaftNode, lack_at_start, mark_catch_up_reserve};
 use crate::telemetry::Metrics;
 use crate::types::limits::FIRST_IDS;

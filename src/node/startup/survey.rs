@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::plan::{Data, Facts, LastMembership, Refusal};
+use super::start_error::StartError;
 use crate::node::datadir::advertised::is_renamed;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::error::DirectoryError;
@@ -12,7 +13,6 @@ use crate::node::datadir::{files, swap};
 use crate::node::lifecycle::bootstrap::BootstrapError;
 use crate::node::lifecycle::config::NodeConfig;
 use crate::node::lifecycle::etcd_origin::EtcdOrigin;
-use crate::node::lifecycle::start_error::StartError;
 use crate::types::{ClusterId, Member};
 
 /// The contents of a data directory. The default is an empty one.

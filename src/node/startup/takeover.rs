@@ -10,17 +10,17 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 
-use super::bootstrap::{
-    ATTEMPTS_PER_NOTICE, BootstrapError, CALL_TIMEOUT, LocalIdentity, RETRY_PAUSE, Request, Response, ask,
-};
-use super::etcd_origin::{CopyChoice, EtcdMember, EtcdOrigin, choose};
 use crate::host;
 use crate::node::datadir::directory::Identity;
+use crate::node::lifecycle::bootstrap::{
+    ATTEMPTS_PER_NOTICE, BootstrapError, CALL_TIMEOUT, LocalIdentity, RETRY_PAUSE, Request, Response, ask,
+};
+use crate::node::lifecycle::etcd_origin::{CopyChoice, EtcdMember, EtcdOrigin, choose};
 use crate::transport::Transport;
 use crate::types::limits::FIRST_IDS;
 
 /// Agrees with the other members on one copy. A node that is left without an identity must then join.
-pub(in crate::node) async fn take_over(
+pub(super) async fn take_over(
     local: &Arc<LocalIdentity>,
     transport: &dyn Transport,
     mine: EtcdOrigin,

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use super::bootstrap::BootstrapError;
 use crate::node::datadir::error::DirectoryError;
+use crate::node::lifecycle::bootstrap::BootstrapError;
 use crate::raft::OpenError;
 use crate::types::ClusterId;
 

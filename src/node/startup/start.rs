@@ -1,4 +1,4 @@
-//! Starts a node: opens the data directory, lets `startup` obtain an identity and open Raft, and spawns the background
+//! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background
 //! tasks. Nothing is served before the node has an identity.
 //!
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
@@ -6,8 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::config::{NodeConfig, Origin};
+use super::open::open_directory;
+use super::rejoin::QuarantineCollector;
 use super::start_error::StartError;
+use super::{Startup, lockout};
 use crate::audit::AuditLog;
 use crate::host::data_files::VERIFY;
 use crate::host::tasks::Task;
@@ -28,13 +30,11 @@ use crate::node::datadir::directory::Identity;
 use crate::node::events::observer;
 use crate::node::kv::key_count;
 use crate::node::kv::leases::LeaseManager;
+use crate::node::lifecycle::config::{NodeConfig, Origin};
 use crate::node::membership::Membership;
 use crate::node::options::NodeOptions;
 use crate::node::peer_query::{PeerQueries, QueryLimiter};
 use crate::node::peer_rpc::RunningHandlers;
-use crate::node::startup::open::open_directory;
-use crate::node::startup::rejoin::QuarantineCollector;
-use crate::node::startup::{Startup, lockout};
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::node::witness_stores::StoreOpener;

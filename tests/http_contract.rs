@@ -1191,7 +1191,7 @@ async fn a_full_quota_rejects_writes_on_any_node_until_space_is_freed() {
 
 #[apply(current_thread_test!)]
 async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
-    let node = support::single_node_at_first_level().await;
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
     http.put("t/a", "x".repeat(97)).await;
     let long = format!("/v1/quotas/{}", "x".repeat(4_097));
@@ -1218,10 +1218,8 @@ async fn bad_quotas_get_the_matching_problem_document_and_change_nothing() {
         assert_eq!(problem.outcome, OutcomeKind::NotApplied, "{path} {body}");
     }
     http.refused(&refused("POST", "/v1/quotas", 405, "method_not_allowed")).await;
-    let status: StatusReply = http.get("/v1/status").await.json().await.unwrap();
-    assert_eq!(status.format.unwrap().level, 1, "not even the format level");
     assert_eq!(quota(&http, "/v1/quotas").await["quotas"], json!([]));
-    // Once the format level supports quotas, a quota that is too low is declared first and then rolled back.
+    // A quota that is too low is declared first and then rolled back.
     set_quota(&http, "/v1/quotas/other", 1).await;
     let low = Refused { body: "{\"limit_bytes\": 99}".into(), ..refused("PUT", "/v1/quotas/t/", 409, "conflict") };
     let problem = http.refused(&low).await;

@@ -62,6 +62,8 @@ pub(super) struct Context {
     pub(super) fatal: Fatal,
     /// Whether files of the log were deleted or moved while the node runs.
     pub(super) is_log_missing: AtomicBool,
+    /// Whether the gate is known to be open (`cluster::level_gate`). Every request reads it.
+    pub(super) is_level_reached: AtomicBool,
     pub(super) tasks: Tasks,
     pub(super) removal: Removal,
     pub(super) unreached: Unreached,
@@ -95,6 +97,7 @@ impl Context {
             local,
             transport,
             is_log_missing: AtomicBool::new(false),
+            is_level_reached: AtomicBool::new(false),
             tasks: Tasks::new(TaskTracker::new(), CancellationToken::new(), fatal.supervisor()),
             fatal,
             removal: Removal::default(),
@@ -127,6 +130,12 @@ impl Context {
 
     /// Raft if this node can serve requests, or else the reason why it can't.
     pub(super) fn raft(&self) -> Result<&RaftNode, String> {
+        let raft = self.raft_at_any_level()?;
+        self.check_level(raft).map(|()| raft)
+    }
+
+    /// Like [`Self::raft`], for the work that raises the format level or waits for it.
+    pub(super) fn raft_at_any_level(&self) -> Result<&RaftNode, String> {
         let raft = self.member_raft()?;
         self.check_not_held_back()?;
         self.check_not_quarantined().map(|()| raft)
@@ -241,7 +250,7 @@ impl Context {
 
     /// Proves that linearizable reads can be served, and that the leader can replicate to this node.
     pub(super) async fn ready(&self, deadline: Instant) -> Result<(), String> {
-        let raft = self.raft()?;
+        let raft = self.raft_at_any_level()?;
         if let Some(reason) = self.fatal.reason() {
             return Err(reason);
         }
@@ -254,6 +263,9 @@ impl Context {
             _ => self.explain_not_ready(BarrierError::NoLeader.to_string()),
         })?;
         raft.read_barrier(deadline).await.map_err(|error| self.explain_not_ready(error.to_string()))?;
+        // The check below has the reason.
+        let _ = self.await_level(deadline).await;
+        self.check_level(raft)?;
         // The barrier proves only that this node reaches the leader. A rolling restart also needs the other direction.
         if raft.is_reached_by_leader(deadline).await {
             return Ok(());
@@ -262,8 +274,10 @@ impl Context {
         Err(self.explain_not_ready(format!("no call from the leader arrives at {address}; check DNS and firewalls")))
     }
 
-    /// Adds the likely cause to a reason for not being ready: the leader can't reach this node, or a member rejects it.
+    /// Adds the likely cause to a reason for not being ready: the leader can't reach this node, a member rejects it, or
+    /// an upgrade is incomplete.
     pub(super) fn explain_not_ready(&self, reason: String) -> String {
+        let reason = self.explain_upgrade(reason);
         if self.started().is_some_and(RaftNode::rejects_data) {
             return format!("{reason}; this node's disk is too full for the leader's entries: free disk space");
         }

@@ -102,6 +102,7 @@ impl Node {
     /// # Errors
     /// [`ReadError`].
     pub async fn read(&self, options: ReadOptions) -> Result<ReadView, ReadError> {
+        self.await_level(options.deadline).await?;
         kv::read::read(&self.0.context, options).await
     }
 

@@ -266,9 +266,9 @@ impl Node {
         self.0.auth.members_that_would_lock_out(deadline).await
     }
 
-    /// Whether the cluster was just bootstrapped, and is about to raise its format level.
-    pub(crate) fn is_new_cluster(&self) -> bool {
-        self.0.level.is_new_cluster()
+    /// Waits until this node has applied the lowest format level at which it serves. Cheap from then on.
+    pub(crate) async fn await_level(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.0.context.await_level(deadline).await
     }
 
     /// Stops Raft and all background tasks. Every acknowledged write is already on disk.

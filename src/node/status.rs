@@ -346,7 +346,7 @@ impl Node {
             }
             return Err(self.0.context.explain_not_ready("there is no leader at present".into()));
         }
-        Ok(())
+        self.0.context.raft().map(drop)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Admission of a request by its head: in-flight limit, authentication, setup secret, protected mode, admin check and
-//! rate limit, in this order.
+//! Admission of a request by its head: in-flight limit, authentication, setup secret, protected mode, admin check,
+//! format level and rate limit, in this order.
 //!
 //! This refuses early, before a body is read. It grants nothing: the body may take long, so each operation authorizes
 //! its caller again. While the node does not know whether authentication is enabled, only probes and monitoring
@@ -11,16 +11,13 @@ use std::time::Duration;
 
 use super::access::Authenticator;
 use super::context::Context;
-use super::{Caller, Credentials, Freshness, OverloadReason, Permit, ProtectedMode, Sender, ServiceError, Untrusted};
+use super::{Caller, Credentials, OverloadReason, Permit, ProtectedMode, Sender, ServiceError, Untrusted};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Level, Principal};
 
 /// How long an admin request waits for this node to catch up before its head is checked.
 const CATCH_UP_TIME: Duration = Duration::from_secs(1);
-
-/// How often a request that waits for the format level checks again.
-const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a request is, as far as admission depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -126,13 +123,16 @@ impl Admitter {
             }
             _ => self.identify(kind, caller, credentials, sender, deadline).await?,
         }
+        if !matches!(kind, RequestKind::Probe | RequestKind::Monitoring | RequestKind::Bootstrap) {
+            self.context.node.await_level(deadline).await?;
+        }
         if kind.is_limited() {
             self.check_rate_limit(caller)?;
         }
         Ok(permit)
     }
 
-    /// As [`Self::admit`], for a client of etcd's API. That API requires format level 9.
+    /// As [`Self::admit`], for a client of etcd's API.
     pub(crate) async fn admit_etcd(
         &self,
         kind: RequestKind,
@@ -145,29 +145,14 @@ impl Admitter {
         caller.needs_no_account = kind == RequestKind::Monitoring && self.context.etcd.health_checks;
         caller.retries = false;
         let permit = self.admit(kind, caller, credentials, sender, deadline).await?;
-        if kind != RequestKind::Probe && self.context.node.require_level(Level::CHECKED_APPLY).is_err() {
-            Box::pin(self.await_level(Level::CHECKED_APPLY, deadline)).await?;
+        if kind == RequestKind::Monitoring {
+            // These calls of etcd's API read the state.
+            self.context.node.await_level(deadline).await?;
         }
         if self.context.etcd.shared_leases && self.context.node.require_level(Level::ETCD_AUTH).is_ok() {
             caller.principal = std::mem::take(&mut caller.principal).sharing_leases(Level::ETCD_AUTH);
         }
         Ok(permit)
-    }
-
-    /// Fails unless the cluster is at this format level. Waits if the cluster is new, and about to raise its level.
-    async fn await_level(&self, needed: Level, deadline: Instant) -> Result<(), ServiceError> {
-        // The error must reach the client before its own deadline.
-        let wait_until = deadline - deadline.saturating_duration_since(clock::now()) / 4;
-        loop {
-            // Catch up first: this node may not have applied the newest format level.
-            self.context.node.read(Freshness::default().options(deadline)).await?;
-            let result = self.context.node.require_level(needed);
-            if result.is_ok() || !self.context.node.is_new_cluster() || clock::now() >= wait_until {
-                // The level may have been raised between the two checks.
-                return Ok(result.or_else(|_| self.context.node.require_level(needed))?);
-            }
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
     }
 
     async fn identify(

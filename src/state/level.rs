@@ -94,6 +94,8 @@ impl Level {
     pub(crate) const BACKUP_DIRECTORIES: Self = Self(12);
     /// The first level at which a mirror can copy the users of its source.
     pub(crate) const USER_COPIES: Self = Self(12);
+    /// The lowest level at which a node serves clients. It raises older data to this level first.
+    pub const LOWEST_SERVED: Self = Self(12);
     /// The newest level that this program knows.
     pub const NEWEST: Self = Self(12);
 

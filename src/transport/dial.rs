@@ -3,22 +3,25 @@
 //! The kernel repeats a lost SYN after a second or more, so a connect that began during a network cut would end long
 //! after the cut. A connect without a response is therefore repeated on a new socket. So is a handshake.
 
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use super::Channel;
 use super::frames::FramedConnection;
-use super::handshake::{self, NOT_TRUSTED_THERE, SUPPORTED_VERSIONS};
+use super::handshake::{self, AMBIGUOUS_VERSION, LEVEL_PROBE, NOT_TRUSTED_THERE, SUPPORTED_VERSIONS};
 use crate::net::names::{Names, Server, split_address};
 use crate::tls::{NodeTls, Stream, describe};
 
 /// Connection setup restarts after this many times [`Dialer::redial`], which is at least six round trips. TCP, TLS and
-/// the hello together take four.
+/// the hello together take four, and the probe of 0.4.0 takes one more.
 const HANDSHAKE_REDIALS: u32 = 3;
 
 /// The prefix of the error messages for a certificate that this node rejects.
@@ -35,6 +38,9 @@ impl super::CallError {
 /// The TLS settings of a connection, and the member expected at its other end, if known.
 pub(super) type PeerTls = (NodeTls, Option<String>);
 
+/// The addresses whose last connection has led to a release before 0.4.0.
+pub(super) type OutdatedPeers = Arc<Mutex<HashSet<String>>>;
+
 /// The settings for one new connection.
 pub(super) struct Dialer {
     pub(super) names: Names,
@@ -48,6 +54,8 @@ pub(super) struct Dialer {
     pub(super) source_ip: Option<IpAddr>,
     /// Whether `address` is the path of a Unix socket.
     pub(super) is_socket_file: bool,
+    /// If set, a connection to an outdated peer fails, and is recorded here.
+    pub(super) outdated: Option<OutdatedPeers>,
 }
 
 impl Dialer {
@@ -85,7 +93,15 @@ impl Dialer {
             }
             format!("no handshake response; is this a peer port? ({})", greeted.err().unwrap_or(error))
         })?;
-        handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
+        let version = handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
+        let Some(outdated) = &self.outdated else { return Ok(frames) };
+        if version == AMBIGUOUS_VERSION && probe_is_outdated(&mut frames).await? {
+            if outdated.lock().insert(self.address.clone()) {
+                tracing::warn!(address = self.address, "ignoring a peer that runs a release before 0.4.0; upgrade it");
+            }
+            return Err("it runs a release before 0.4.0; upgrade it".to_owned());
+        }
+        outdated.lock().remove(&self.address);
         Ok(frames)
     }
 
@@ -117,6 +133,12 @@ impl Dialer {
         let connect = |address| first_to_end(self.redial, move || connect(address, self.source_ip));
         Ok(self.names.connect_to_peer(host, port, connect).await?.0)
     }
+}
+
+async fn probe_is_outdated(frames: &mut FramedConnection) -> Result<bool, String> {
+    frames.write(LEVEL_PROBE).await.map_err(|error| error.source.to_string())?;
+    let reply = frames.next().await.map_err(|error| error.to_string())?;
+    Ok(handshake::is_outdated(&reply.ok_or("it closed the connection without a response")?))
 }
 
 /// A source of the other IP version is not used.

@@ -8,6 +8,9 @@
 //! This layout is fixed for all future versions, so that any two versions can report why they are incompatible. An
 //! invalid handshake is detected after eight bytes, without an allocation. The handshake does not authenticate the
 //! peer.
+//!
+//! Versions 1 and 2 have the same messages. Every release up to 0.4.0 speaks version 1, but only 0.4.0 may be a peer
+//! (ADR 37). So a caller that agrees on version 1 sends [`LEVEL_PROBE`] before any request.
 
 use super::Channel;
 
@@ -29,7 +32,19 @@ pub(super) struct Versions {
 }
 
 /// The protocol versions that this program supports.
-pub(super) const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, newest: 1 };
+pub(super) const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, newest: 2 };
+
+/// The version that does not show whether a peer is *outdated*, which means that it runs a release before 0.4.0.
+pub(super) const AMBIGUOUS_VERSION: u8 = 1;
+
+/// The probe of `node::cluster::probes`, which every release answers at any time.
+pub(super) const LEVEL_PROBE: &[u8] = b"\xF8\x01\0\0\0\0\0\0\0\0";
+
+/// Whether a reply to [`LEVEL_PROBE`] lacks the format level of 0.4.0. The first release only echoes the probe.
+pub(super) fn is_outdated(reply: &[u8]) -> bool {
+    const LEVEL_OF_0_4_0: u8 = 12;
+    reply.get(LEVEL_PROBE.len()).is_none_or(|level| *level < LEVEL_OF_0_4_0)
+}
 
 impl Versions {
     /// The newest version that both sides speak.
@@ -186,17 +201,17 @@ mod tests {
 
     #[test]
     fn the_handshake_bytes_of_this_version_are_stable() {
-        assert_eq!(encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\x01\x01\x04\0");
-        assert_eq!(answer(SUPPORTED_VERSIONS, Ok(1)), *b"QPER\0\x01\x01\x01");
+        assert_eq!(encode_hello(SUPPORTED_VERSIONS, Channel::Snapshot), *b"QPER\x01\x02\x04\0");
+        assert_eq!(answer(SUPPORTED_VERSIONS, Ok(1)), *b"QPER\0\x01\x01\x02");
         let refusals = HandshakeRejection::ALL.map(|refusal| answer(SUPPORTED_VERSIONS, Err(refusal)));
         assert_eq!(
             refusals,
             [
-                *b"QPER\x01\0\x01\x01",
-                *b"QPER\x02\0\x01\x01",
-                *b"QPER\x03\0\x01\x01",
-                *b"QPER\x04\0\x01\x01",
-                *b"QPER\x05\0\x01\x01"
+                *b"QPER\x01\0\x01\x02",
+                *b"QPER\x02\0\x01\x02",
+                *b"QPER\x03\0\x01\x02",
+                *b"QPER\x04\0\x01\x02",
+                *b"QPER\x05\0\x01\x02"
             ]
         );
         assert_eq!(Channel::ALL.map(Channel::code), [1, 2, 3, 4, 5]);

@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, info, warn};
 
 use super::frames::FramedConnection;
-use super::handshake::{self, HandshakeRejection, SUPPORTED_VERSIONS};
+use super::handshake::{self, AMBIGUOUS_VERSION, HandshakeRejection, SUPPORTED_VERSIONS};
 use super::metrics::TransportMetrics;
 use super::{Channel, FRAME_BYTES_MAX, PeerCaller, PeerHandler};
 use crate::host::files::ConnectionKind;
@@ -222,15 +222,16 @@ impl ListenerContext {
         };
         let has_certificate = stream.has_peer_certificate() && tls.is_some_and(NodeTls::verifies_members);
         let mut frames = FramedConnection::new(stream)?.with_memory_limit(self.memory_limiter.clone());
-        let channel = self.read_hello(&mut frames, refusal).await?;
-        Ok((frames, PeerCaller { name, has_certificate, is_local }, channel))
+        let (channel, version) = self.read_hello(&mut frames, refusal).await?;
+        let may_be_outdated = version == AMBIGUOUS_VERSION;
+        Ok((frames, PeerCaller { name, has_certificate, is_local, may_be_outdated }, channel))
     }
 
     async fn read_hello(
         &self,
         frames: &mut FramedConnection,
         refusal: Option<HandshakeRejection>,
-    ) -> Result<Channel, CloseReason> {
+    ) -> Result<(Channel, u8), CloseReason> {
         let hello = frames.read_bare().await?;
         let Some(verdict) = handshake::negotiate(SUPPORTED_VERSIONS, hello) else {
             if handshake::is_http(hello) {
@@ -242,7 +243,7 @@ impl ListenerContext {
         };
         let verdict = verdict.and_then(|accepted| refusal.map_or(Ok(accepted), Err));
         frames.write_bare(&handshake::answer(SUPPORTED_VERSIONS, verdict.map(|(_, version)| version))).await?;
-        verdict.map(|(channel, _)| channel).map_err(|refusal| {
+        verdict.map_err(|refusal| {
             // `tls` has logged a wrong address, with a rate limit.
             if refusal != HandshakeRejection::Address {
                 let from = frames.peer_addr().map_or_else(|error| error.to_string(), |from| from.to_string());

@@ -186,6 +186,17 @@ pub trait Transport: Send + Sync + 'static {
         self.call(peer, channel, request, deadline)
     }
 
+    /// Opens and closes a connection, so that [`Self::is_outdated`] is current. Returns whether a supported release has
+    /// accepted it.
+    fn check_release<'a>(&'a self, _peer: &'a str, _deadline: Instant) -> BoxFuture<'a, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
+    /// Whether the last connection to a peer has led to a release before 0.4.0. Only [`Self::ask_anybody`] reaches it.
+    fn is_outdated(&self, _peer: &str) -> bool {
+        false
+    }
+
     /// Whether members are identified by the names in their certificates.
     fn knows_names(&self) -> bool {
         false
@@ -244,11 +255,13 @@ pub struct PeerCaller {
     pub(crate) has_certificate: bool,
     /// Whether it is on this machine.
     pub(crate) is_local: bool,
+    /// Whether it runs 0.4.0 or an earlier release. Only [`Transport::is_outdated`] can tell these apart.
+    pub(crate) may_be_outdated: bool,
 }
 
 impl PeerCaller {
     /// A caller in this process.
-    pub(crate) const LOCAL: Self = Self { name: None, has_certificate: false, is_local: true };
+    pub(crate) const LOCAL: Self = Self { name: None, has_certificate: false, is_local: true, may_be_outdated: false };
 }
 
 /// Answers calls of other members.

@@ -17,6 +17,8 @@
 //! response or [`CallError::NoAnswer`]. Nothing is retried. With TLS, the peer's certificate must name the member
 //! expected at that address. Without it, only the response shows that another node was reached. That connection is
 //! closed.
+//!
+//! A peer that runs a release before 0.4.0 is unreachable, except for [`Transport::ask_anybody`].
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,7 +31,7 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::time::timeout_at;
 
-use super::dial::{Dialer, PeerTls, demote};
+use super::dial::{Dialer, OutdatedPeers, PeerTls, demote};
 use super::frames::{FramedConnection, WriteError};
 use super::metrics::{RoundTripGauge, TransportMetrics};
 use super::pipe::TcpPipe;
@@ -77,6 +79,7 @@ pub struct TcpTransport {
     tls: Option<NodeTls>,
     /// The member name that is expected at each address.
     expected: RwLock<HashMap<String, String>>,
+    outdated: OutdatedPeers,
     routing: Arc<Routing>,
     metrics: TransportMetrics,
     /// The origin of the timestamps in `Peer`.
@@ -156,6 +159,7 @@ impl TcpTransport {
             uses_socket_files: false,
             tls: None,
             expected: RwLock::default(),
+            outdated: OutdatedPeers::default(),
             routing: Arc::new(Routing { names: Names::system().clone(), is_misdirected: OnceLock::new() }),
             metrics,
             epoch: clock::now(),
@@ -229,12 +233,14 @@ impl TcpTransport {
             redial,
             source_ip: self.source_ip,
             is_socket_file: self.uses_socket_files,
+            outdated: None,
         }
     }
 
     /// A dialer that expects the member which is known at that address.
     fn member_dialer(&self, address: &str, channel: Channel) -> Dialer {
-        self.dialer(address, channel, self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned())))
+        let tls = self.tls.clone().map(|tls| (tls, self.expected.read().get(address).cloned()));
+        Dialer { outdated: Some(Arc::clone(&self.outdated)), ..self.dialer(address, channel, tls) }
     }
 
     /// The smoothed round-trip time of heartbeats to a peer; `None` before the first response. It includes the peer's
@@ -568,10 +574,25 @@ impl Transport for TcpTransport {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         // Without a name, a pooled connection leads where a new one would.
-        if self.tls.is_none() && peer.parse::<SocketAddr>().is_ok() {
-            return self.call(peer, channel, request, deadline);
-        }
-        Box::pin(self.ask_once(peer, channel, request, deadline))
+        let uses_pool = self.tls.is_none() && peer.parse::<SocketAddr>().is_ok();
+        Box::pin(async move {
+            if uses_pool {
+                match self.call(peer, channel, request.clone(), deadline).await {
+                    Err(CallError::Unreachable { .. }) if self.is_outdated(peer) => {}
+                    result => return result,
+                }
+            }
+            self.ask_once(peer, channel, request, deadline).await
+        })
+    }
+
+    fn check_release<'a>(&'a self, peer: &'a str, deadline: Instant) -> BoxFuture<'a, bool> {
+        let opening = timeout_at(deadline, self.member_dialer(peer, Channel::Control).open());
+        Box::pin(async move { matches!(opening.await, Ok(Ok(_))) })
+    }
+
+    fn is_outdated(&self, peer: &str) -> bool {
+        self.outdated.lock().contains(peer)
     }
 
     fn knows_names(&self) -> bool {

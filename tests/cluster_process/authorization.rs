@@ -1,5 +1,4 @@
-//! Authorization fails closed: requests whose body arrives late, at an old format level and at the newest, and
-//! restarts.
+//! Authorization fails closed: requests whose body arrives late, on old data and on new, and restarts.
 //!
 //! Method: a request with `Expect: 100-continue` shows when the node has admitted its head and waits for the body.
 
@@ -14,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster_process::access::issuer;
 use crate::cluster_process::process::{Cluster, Member, PATIENCE, POLL, Settings, address, http};
 
-/// A data directory at format level 1. Enabling authentication raises it only as far as users need.
+/// A data directory at format level 1.
 const OLD_DATA: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cluster-c32aca7.tar.gz");
 
 /// A request whose head was admitted and whose body is still to be sent.
@@ -104,7 +103,7 @@ async fn second_admin(node: &Member, root: &str) -> Value {
     request_ok(node, root, "POST /v1/auth/tokens", json!({ "user": "eve" })).await
 }
 
-/// Starts one node at the newest format level or, with `is_old`, at a level where `apply` checks no credentials.
+/// Starts a new node or, with `is_old`, one whose data is from a level where `apply` checks no credentials.
 async fn single(is_old: bool, flags: &[&str]) -> Cluster {
     let addresses = [address()];
     let mut cluster = Cluster::prepare_behind(&Settings::flags(flags), &addresses, &addresses).await;
@@ -114,9 +113,6 @@ async fn single(is_old: bool, flags: &[&str]) -> Cluster {
         cluster.nodes[0].initial_cluster = None;
     }
     cluster.start_all().await;
-    if !is_old {
-        request_ok(&cluster.nodes[0], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
-    }
     cluster
 }
 
@@ -183,8 +179,6 @@ async fn a_pending_request_is_authorized_when_its_body_arrives() {
 
         assert_eq!(ask(node, &root, "GET /v1/auth/users/eve", Value::Null).await.0, 404);
         assert_eq!(ask(node, &root, "GET /v1/kv/late", Value::Null).await.0, 404);
-        let level = request_ok(node, &root, "GET /v1/status", Value::Null).await["format"]["level"].as_u64().unwrap();
-        assert_eq!(level < u64::from(Level::CHECKED_APPLY.get()), is_old);
         // A caller that keeps its permission is served, however late its body is.
         Pending::open(node, &root, "PUT /v1/kv/late", &json!("v")).await.unwrap().ends_with(201).await;
     }
@@ -268,8 +262,6 @@ async fn no_member_serves_anonymous_requests_after_a_kill_right_after_authentica
     let mut cluster = Cluster::start(&Settings::default()).await;
     let leader = cluster.leader().await;
     let (follower, absent) = ((leader + 1) % 3, (leader + 2) % 3);
-    // The format level can't be raised once a member is down.
-    request_ok(&cluster.nodes[leader], "", "POST /v1/cluster/level", json!({ "level": Level::NEWEST.get() })).await;
     request_ok(&cluster.nodes[leader], "", "PUT /v1/kv/secret", json!("v")).await;
     request_ok(&cluster.nodes[absent], "", "GET /v1/kv/secret", Value::Null).await;
     cluster.nodes[absent].terminate().await;

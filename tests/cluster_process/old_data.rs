@@ -14,7 +14,7 @@ use crate::cluster_process::process::{Cluster, Member, PATIENCE, Settings, http}
 
 const FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/cluster-c32aca7.tar.gz");
 
-/// The last revision, and the hash of the state there.
+/// The last revision, and the hash of the state there. The raise of the format level adds the backup target to the hash.
 const REVISION: u64 = 11;
 const STATE_HASH: &str = "c9e59659f06ea7554144263168fb8fe4";
 
@@ -57,8 +57,9 @@ async fn unpacked() -> Cluster {
     cluster
 }
 
-/// Starts a node on the fixture's data directory after deleting the paths in `without`, and checks its data.
-async fn check_directory(without: &[&str]) {
+/// Starts a node on the fixture's data directory after deleting the paths in `without`, and checks its data. Returns
+/// its state hash.
+async fn check_directory(without: &[&str]) -> String {
     let mut cluster = unpacked().await;
     let node = &mut cluster.nodes[0];
     fs::rename(cluster.dir.path().join("node"), &node.dir).unwrap();
@@ -68,7 +69,7 @@ async fn check_directory(without: &[&str]) {
     node.start();
     node.ready().await;
     let StatusReply { revision, state_hash, zone, .. } = node.status().await.unwrap();
-    assert_eq!((revision, state_hash.as_str(), zone.as_str()), (REVISION, STATE_HASH, "dc1"), "without {without:?}");
+    assert_eq!((revision, zone.as_str()), (REVISION, "dc1"), "without {without:?}");
     assert_eq!(listed(node, "").await, newest(), "without {without:?}");
     let before = json!([["gone", "x", 3, 3, 1], ["greeting", "hello again", 1, 2, 2]]);
     assert_eq!(listed(node, "g&revision=3").await, before, "without {without:?}");
@@ -80,17 +81,14 @@ async fn check_directory(without: &[&str]) {
     }
     let written = http().put(node.url("/v1/kv/new")).body("1").timeout(PATIENCE).send().await.unwrap();
     assert_eq!(written.headers()["etag"], "\"12\"", "without {without:?}");
+    state_hash
 }
 
 #[apply(concurrent_test!)]
-async fn a_directory_of_the_first_version_opens_intact() {
-    check_directory(&[]).await;
-}
-
-#[apply(concurrent_test!)]
-async fn the_state_is_rebuilt_from_a_snapshot_and_log_written_by_the_first_version() {
-    check_directory(&["state"]).await;
-    check_directory(&["state", "snapshots"]).await;
+async fn a_directory_of_the_first_version_opens_intact_and_its_state_is_rebuilt_from_a_snapshot_and_log() {
+    let hash = check_directory(&[]).await;
+    assert_eq!(check_directory(&["state"]).await, hash);
+    assert_eq!(check_directory(&["state", "snapshots"]).await, hash);
 }
 
 /// Restores from a part of the fixture. Returns the new cluster's keys and values.
@@ -99,12 +97,26 @@ async fn restored(from: &dyn Fn(&Path) -> String) -> Vec<(Value, Value)> {
     let (from, key) = (from(cluster.dir.path()), cluster.dir.path().join("key.txt"));
     let node = &mut cluster.nodes[0];
     let done = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .args(["restore", "--yes", "--from", &from, "--name", "n1", "--peer-addr", &node.peer_addr, "--data-dir"])
+        .args([
+            "restore",
+            "--yes",
+            "--output=json",
+            "--from",
+            &from,
+            "--name",
+            "n1",
+            "--peer-addr",
+            &node.peer_addr,
+            "--data-dir",
+        ])
         .arg(&node.dir)
         .args(if from.starts_with("file:") { vec!["--identity".into(), key.into_os_string()] } else { Vec::new() })
         .output()
         .unwrap();
     assert!(done.status.success(), "{from}: {}", String::from_utf8_lossy(&done.stderr));
+    if from.starts_with("file:") {
+        assert_eq!(serde_json::from_slice::<Value>(&done.stdout).unwrap()["state_hash"], STATE_HASH);
+    }
     node.start();
     node.ready().await;
     let listed = listed(node, "").await;

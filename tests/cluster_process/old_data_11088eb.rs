@@ -1,4 +1,4 @@
-//! Data written by commit 11088eb opens intact, and can be upgraded to the newest format level.
+//! Data written by commit 11088eb opens intact, and is raised to the lowest served format level.
 //!
 //! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside
 //! each data directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both
@@ -67,8 +67,11 @@ impl Fixture {
         serde_json::from_str(&self.read(file).replace(":17482/quorate", ":17482/***")).unwrap()
     }
 
-    /// Checks that every member returns the old version's recorded responses. Additional fields are allowed.
+    /// Checks that every member returns the old version's recorded responses, but at the raised format level. Additional
+    /// fields are allowed.
     pub(crate) async fn check(&self, answers: &Value) {
+        let mut answers = answers.clone();
+        answers["/v1/status"]["format"] = json!({ "level": Level::LOWEST_SERVED.get() });
         for node in &self.cluster.nodes {
             // Not all of the recorded requests wait until the node has caught up.
             call(node, Method::GET, "/v1/kv?limit=1", &self.root_token, "").await;
@@ -79,15 +82,9 @@ impl Fixture {
         }
     }
 
-    /// Starts the members, raises the format level, restarts them and writes. The data is checked after each step.
-    pub(crate) async fn check_upgrade(&mut self, mut answers: Value) {
+    /// Starts the members, restarts them and writes. The data is checked after each start.
+    pub(crate) async fn check_upgrade(&mut self, answers: Value) {
         self.cluster.start_all().await;
-        self.check(&answers).await;
-        let level = json!({ "level": Level::NEWEST.get() });
-        let raised =
-            call(&self.cluster.nodes[0], Method::POST, "/v1/cluster/level", &self.root_token, &level.to_string()).await;
-        assert_eq!(raised, (200, level.clone()));
-        answers["/v1/status"]["format"] = level;
         self.check(&answers).await;
         self.cluster.nodes.iter_mut().for_each(Member::kill);
         self.cluster.start_all().await;

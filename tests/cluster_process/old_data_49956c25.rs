@@ -1,11 +1,10 @@
-//! Data written by 0.2.0 at format level 9 opens intact, and can be upgraded to the newest format level.
+//! Data written by 0.2.0 at format level 9 opens intact, and is raised to the lowest served format level.
 //!
 //! `scripts/make-fixtures` made `tests/fixtures/claims-49956c25.tar.gz` with that program. Its log has transactions in
 //! which a user without the `read` permission reads other users' lock claims, and writes depending on what was read.
 
 use std::fs;
 
-use quorate::internals::state::Level;
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -60,17 +59,11 @@ async fn a_data_directory_of_format_level_9_opens_intact_and_upgrades_to_the_new
 
 #[apply(concurrent_test!)]
 async fn logged_reads_of_other_users_lock_keys_replay_to_the_same_state_but_new_reads_are_denied() {
-    let (mut fixture, mut answers) = unpack().await;
+    let (mut fixture, answers) = unpack().await;
     fixture.cluster.start_all().await;
     replay(&mut fixture).await;
-    assert_eq!(check_refused(&fixture).await, 0, "at level 9 they are refused before they are proposed");
     fixture.check(&answers).await;
-
-    let level = json!({ "level": Level::OWN_CLAIMS.get() });
-    let node = &fixture.cluster.nodes[0];
-    assert_eq!(call(node, Method::POST, "/v1/cluster/level", &fixture.root_token, &level.to_string()).await.0, 200);
-    answers["/v1/status"]["format"] = level;
-    assert_eq!(check_refused(&fixture).await, 4, "from level 10 on, apply refuses them");
+    assert_eq!(check_refused(&fixture).await, 4, "apply refuses them");
     replay(&mut fixture).await;
     fixture.check(&answers).await;
 }

@@ -475,7 +475,7 @@ async fn a_cluster_serves_with_etcds_certificates_and_logs_rejected_handshakes()
         let socket = TcpStream::connect(&status.peer_addr).await.unwrap();
         let mut stream = caller.connect("127.0.0.1", socket).await.unwrap();
         let _ = stream.write_all(b"QPER\x01\x01\x01\0").await;
-        assert_ne!(stream.read_u64().await.ok().map(u64::to_be_bytes), Some(*b"QPER\0\x01\x01\x01"));
+        assert_ne!(stream.read_u64().await.ok().map(u64::to_be_bytes), Some(*b"QPER\0\x01\x01\x02"));
         until(cause, async || node.logs().contains(cause)).await;
     }
 

@@ -7,14 +7,13 @@ use quorate::internals::etcd_proto::etcdserverpb::{
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
     PutRequest, PutResponse,
 };
-use quorate::internals::state::Level;
 use quorate::types::{Key, LeaseId};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::etcd_api::client::{assert_error, bytes, connect, get, with_token};
 use crate::etcd_api::watch::{Watches, add_user, ask, enable_auth, under};
-use crate::http::{Http, Refused, refused};
+use crate::http::{Http, refused};
 use crate::support;
 
 pub(crate) async fn grant(client: &Client, id: i64, ttl: i64) -> Result<LeaseGrantResponse, Status> {
@@ -117,18 +116,12 @@ async fn the_http_api_returns_and_accepts_every_lease_id_as_a_string() {
 }
 
 #[apply(one_worker_test!)]
-async fn a_negative_or_very_large_lease_id_needs_format_level_9() {
-    let node = support::single_node_at_first_level().await;
+async fn a_lease_id_may_be_negative_or_very_large() {
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
-    let request = |id: &str| json!({ "id": id, "ttl_seconds": 600 });
-    for id in ["9007199254740992", "-31"] {
-        let case = Refused { body: request(id).to_string(), ..refused("POST", "/v1/leases", 409, "conflict") };
-        http.refused(&case).await;
+    for id in ["9007199254740991", "9007199254740992", "-31"] {
+        ask(&http, "none", "POST", "/v1/leases", json!({ "id": id, "ttl_seconds": 600 })).await;
     }
-    assert_eq!(node.node.format_levels().level, Level::FIRST);
-    ask(&http, "none", "POST", "/v1/leases", request("9007199254740991")).await;
-    node.node.raise_level(Level::NEWEST, quorate::internals::clock::now() + support::PATIENCE).await.unwrap();
-    ask(&http, "none", "POST", "/v1/leases", request("-31")).await;
 }
 
 #[apply(one_worker_test!)]

@@ -14,7 +14,6 @@ use quorate::internals::etcd_proto::etcdserverpb::{
     AuthUserAddRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use quorate::internals::raft::Timers;
-use quorate::internals::state::Level;
 use quorate::internals::tls::{CertificateAuthority, ClientTls, NodeTls, TlsFiles};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -244,17 +243,6 @@ async fn a_stream_ends_at_its_deadline_on_leader_loss_with_hasleader_and_when_th
     assert_eq!(unhealthy.json::<Value>().await.unwrap(), json!({"health": "false", "reason": "RAFT NO LEADER"}));
     let ((), ended) = tokio::join!(cluster.stop(0), patient.message());
     assert_error(ended, Code::Unavailable, "etcdserver: server stopped");
-}
-
-#[apply(current_thread_test!)]
-async fn below_format_level_9_the_grpc_error_names_the_command_that_raises_the_level() {
-    let node = support::single_node_at_first_level().await;
-    let client = connect(&node.url);
-    let text = "quorate: the cluster is at format level 1, and this request needs level 9; raise it with 'quorate level raise'";
-    assert_error(put(&client, "a", "1").await, Code::FailedPrecondition, text);
-    assert_eq!((node.node.format_levels().level, node.node.revision().get()), (Level::FIRST, 0));
-    node.node.raise_level(Level::NEWEST, quorate::internals::clock::now() + PATIENCE).await.unwrap();
-    put(&client, "a", "1").await.unwrap();
 }
 
 #[apply(current_thread_test!)]

@@ -11,8 +11,6 @@ use quorate::internals::etcd_proto::etcdserverpb::{
     WatchResponse,
 };
 use quorate::internals::etcd_proto::mvccpb::{Event, KeyValue};
-use quorate::internals::node::Node;
-use quorate::internals::state::Level;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::{Code, Status, Streaming};
@@ -529,13 +527,11 @@ async fn events_keep_the_written_order_only_with_the_setting_and_only_in_etcds_w
     let mut ordering = quorate::server::EtcdConfig::default();
     ordering.ordering = true;
     let cluster = support::cluster_with_etcd(&[ordering, Default::default()]).await;
-    let old = support::single_node_at_first_level_with_etcd(ordering).await;
-    old.node.raise_level(Level::CHECKED_APPLY, Node::deadline_in(PATIENCE)).await.unwrap();
     let (with, without) = (&cluster.nodes[0], &cluster.nodes[1]);
     for node in [with, without] {
         crate::etcd_api::auth::client_of(node).await;
     }
-    for (writer, watcher, expected) in [(with, without, "cab"), (without, with, "abc"), (&old, &old, "abc")] {
+    for (writer, watcher, expected) in [(with, without, "cab"), (without, with, "abc")] {
         let puts = ["b", "c", "a", "b"].map(|key| json!({"put": {"key": format!("k/{key}"), "value": "v"}}));
         let revision = Http::new(&writer.url).txn(json!({"success": puts})).await.revision;
         let mut watches = Watches::open(&connect(&watcher.url)).await;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::internals::node::{Change, ChangeOptions, MemberPatch, Node, Role};
-use quorate::internals::state::{Level, Principal, Txn};
+use quorate::internals::state::{Principal, Txn};
 use quorate::types::Revision;
 
 use crate::sim::invariants::Violation;
@@ -290,9 +290,7 @@ impl World {
             let node = node.clone();
             runtime.spawn(async move {
                 let deadline = Node::deadline_in(ADMIN_TIMEOUT);
-                if node.raise_level(Level::CHECKED_APPLY, deadline).await.is_ok() {
-                    let _ = node.write(Txn::default(), Principal::System, None, deadline).await;
-                }
+                let _ = node.write(Txn::default(), Principal::System, None, deadline).await;
             });
         });
     }

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
@@ -22,13 +22,15 @@ use quorate::internals::backup::target::StoreProvider;
 use quorate::internals::backup::verify::Level;
 use quorate::internals::clock::Instant;
 use quorate::internals::host::SimulatedHost;
-use quorate::internals::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig};
+use quorate::internals::node::{
+    ArchiveConfig, Directory, Identity, Join, MemberPolicy, Node, NodeConfig, Origin, VerifyConfig,
+};
 use quorate::internals::raft::{Engines, LogConfig, RaftConfig, Timers};
-use quorate::internals::state::{self, StateConfig, StateMachine};
+use quorate::internals::state::{StateConfig, StateMachine};
 use quorate::internals::telemetry::Metrics;
 use quorate::internals::transport::PeerHandler;
 use quorate::internals::{api, harness};
-use quorate::types::{Member, WallTime};
+use quorate::types::{ClusterId, Member, NodeId, WallTime};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
@@ -40,7 +42,6 @@ use crate::sim::geography::{Geography, TRUE_RATE};
 use crate::sim::measures::FastPaths;
 use crate::sim::memory_log::MemoryLog;
 use crate::sim::network::{Load, MachineIndex, Outbox, Packet, address};
-use crate::sim::old_level::Advertising;
 use crate::sim::plan::MACHINES;
 use crate::sim::script::Script;
 use crate::sim::serving::{self, paused_runtime};
@@ -219,8 +220,6 @@ pub(crate) struct Machine {
     pub(crate) outside: Option<Outside>,
     /// Whether a standby sends it requests.
     pub(crate) is_mirrored: bool,
-    /// The newest format level that it claims to know.
-    level: Arc<AtomicU8>,
     host: SimulatedHost,
     pub(crate) store: Store,
     pub(crate) engines: MemoryEngines,
@@ -256,7 +255,6 @@ impl Machine {
             ended: None,
             outside: None,
             is_mirrored: false,
-            level: Arc::new(AtomicU8::new(state::Level::NEWEST.get())),
             host: SimulatedHost::new(seed),
             store: store.clone(),
             engines: MemoryEngines::default(),
@@ -342,7 +340,6 @@ impl Machine {
                 Box::pin(syncs::run(starting, outside)).await;
             }
         });
-        let handler = Arc::new(Advertising { handler, level: Arc::clone(&self.level) });
         let router = (self.outside.is_some() || self.is_mirrored).then(|| {
             let etcd = crate::sim::users::etcd_config(self.place);
             api::router(harness::api(node.clone(), etcd, Some(crate::sim::jwt::keys())))
@@ -551,9 +548,12 @@ impl Machine {
         self.process.as_ref()?.router.clone()
     }
 
-    /// Sets the newest format level that the machine claims to know.
-    pub(crate) fn advertise_level(&self, level: state::Level) {
-        self.level.store(level.get(), Ordering::Relaxed);
+    /// Gives a founder the identity that the first release has assigned to it. No bootstrap has agreed on a format level.
+    pub(crate) fn write_first_identity(&self) {
+        let (id, name) = (NodeId::new(self.place as u64 + 1), format!("n{}", self.place + 1));
+        let identity = Identity { cluster: ClusterId::new(7), id, name, has_log: false };
+        let written = Directory::open(&self.folder).and_then(|directory| directory.write_identity(&identity));
+        written.expect("the folder can be written");
     }
 
     /// The result of this process's start; `None` while it is starting.

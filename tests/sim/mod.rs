@@ -21,7 +21,6 @@ mod measures;
 #[allow(dead_code, reason = "the unit tests use the rest")]
 mod memory_log;
 mod network;
-mod old_level;
 mod one_cluster;
 mod plan;
 mod processes;
@@ -62,7 +61,7 @@ const SEEDS: u64 = 16;
 const STEPS: u64 = 10_000;
 
 /// The seeds of the short tier. They must find the mutants that name no test (`scripts/mutants --short`).
-/// Seed 10 raises the format level with users, and seed 12 has local reads at every member.
+/// Seed 10 has users after an upgrade, and seed 12 has local reads at every member.
 const SHORT_RUN_SEEDS: [u64; 6] = [0, 1, 2, 6, 10, 12];
 
 /// The options that `scripts/sim` passes.
@@ -206,7 +205,7 @@ fn a_late_acknowledgement_is_valid_although_a_disk_of_its_quorum_was_wiped_after
     assert!((1..=12).map(|attempt| 17 * attempt).any(has_such_an_answer), "no run had such an answer");
 }
 
-/// The first compaction raises the format level; the member that joins is given a snapshot of what is left.
+/// The member that joins is given a snapshot of what is left.
 #[apply(concurrent_test!)]
 fn history_is_compacted_while_members_crash() {
     let rounds = (0..16).flat_map(|round| {
@@ -288,7 +287,7 @@ fn an_empty_store_advances_to_revision_1_while_members_crash() {
     assert!(has_empty_revision && restored > 0 && watched > 0, "{report}");
 }
 
-/// The first declaration raises the format level; leaders are killed while they count what is stored.
+/// Leaders are killed while they count what is stored.
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn quota_usage_stays_exact_while_members_crash() {
@@ -332,27 +331,27 @@ fn with_users(steps: u64, access: Access) -> Plan {
 }
 
 /// The invariants prove nothing unless requests are served, refused and overtaken by changes of permissions.
-fn check_users(access: Access, final_level: Level) {
+fn check_users(access: Access) {
     let report = run_through(&with_users(10_000, access));
     let AccessEvents { effects, disclosures, denied, overtaken, changes, by_claims, extended, shared } =
         report.coverage.access;
-    assert!(extended >= 3 && shared >= 3 || final_level < Level::NEWEST, "{extended}, {shared}: {report}");
+    assert!(extended >= 3 && shared >= 3, "{extended}, {shared}: {report}");
     assert!(effects >= 30 && disclosures >= 20 && denied >= 30 && overtaken >= 3 && changes >= 30, "{report}");
-    assert!(by_claims >= 3 || final_level < Level::CHECKED_APPLY, "{report}");
+    assert!(by_claims >= 3, "{report}");
     let Events { delivered, mirrored, level, .. } = report.coverage;
-    assert!(delivered >= 10 && mirrored >= 10 && level == final_level, "{report}");
+    assert!(delivered >= 10 && mirrored >= 10 && level == Level::NEWEST, "{report}");
 }
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_at_format_level_8() {
-    check_users(Access { level: Level::LINKED_VALUES, upgrade_at: None }, Level::LINKED_VALUES);
+fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change() {
+    check_users(Access::NewCluster);
 }
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_across_the_upgrade_to_format_level_9() {
-    check_users(Access { level: Level::LINKED_VALUES, upgrade_at: Some(3_000) }, Level::NEWEST);
+fn permissions_are_enforced_and_mirrors_and_feeds_miss_no_change_after_an_upgrade() {
+    check_users(Access::AfterUpgrade);
 }
 
 /// In this seed, a paused leader resumes with a slow disk, and applies an entry before Raft's metrics show it.
@@ -466,8 +465,8 @@ fn an_injected_task_that_never_yields_is_detected() {
 }
 
 /// The invariant that finds a planted bug in a run with users.
-fn found_with_users(planted: Planted, level: Level) -> &'static str {
-    let plan = with_users(10_000, Access { level, upgrade_at: None });
+fn found_with_users(planted: Planted) -> &'static str {
+    let plan = with_users(10_000, Access::NewCluster);
     let failure = run(&plan, Options { verbose: false, planted: Some(planted) }).expect_err("the bug is found");
     println!("{planted:?} found at step {}: {}", failure.step, failure.violation);
     failure.violation.of
@@ -476,17 +475,15 @@ fn found_with_users(planted: Planted, level: Level) -> &'static str {
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn injected_access_without_permission_is_detected() {
-    for level in [Level::LINKED_VALUES, Level::NEWEST] {
-        assert_eq!(found_with_users(Planted::UncheckedWrite, level), NO_EFFECT);
-        assert_eq!(found_with_users(Planted::UncheckedRead, level), NO_DISCLOSURE);
-    }
+    assert_eq!(found_with_users(Planted::UncheckedWrite), NO_EFFECT);
+    assert_eq!(found_with_users(Planted::UncheckedRead), NO_DISCLOSURE);
 }
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
 fn injected_losses_of_mirror_writes_and_feed_events_are_detected() {
-    assert_eq!(found_with_users(Planted::LostMirrorWrite, Level::NEWEST), MIRROR_IS_SOURCE);
-    assert_eq!(found_with_users(Planted::LostEvent, Level::NEWEST), FEED_DELIVERS);
+    assert_eq!(found_with_users(Planted::LostMirrorWrite), MIRROR_IS_SOURCE);
+    assert_eq!(found_with_users(Planted::LostEvent), FEED_DELIVERS);
 }
 
 /// Parses a printed `scripts/sim` command into its options, as the script does.

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use quorate::internals::node::Consistency;
 use quorate::internals::raft::Timers;
-use quorate::internals::state::Level;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -99,8 +98,7 @@ pub(crate) enum Fault {
     Snapshot { place: MachineIndex },
     /// A compaction keeps `kept` revisions before the newest one that any client has seen.
     Compact { place: MachineIndex, kept: u64 },
-    /// An etcd client's request arrives, so the format level is raised and an empty store takes revision 1. Random
-    /// plans never use this.
+    /// An etcd client's request arrives, so an empty store takes revision 1. Random plans never use this.
     FirstRevision { place: MachineIndex },
     /// Sets the quota of the prefix with this index in [`PREFIXES`], or removes it if `limit` is `None`.
     Quota { place: MachineIndex, prefix: usize, limit: Option<u64>, force: bool },
@@ -176,23 +174,20 @@ pub(crate) struct Action {
     pub(crate) fault: Fault,
 }
 
-/// The format level of a run that has users, a mirror and a feed.
+/// The origin of the cluster in a run that has users, a mirror and a feed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Access {
-    pub(crate) level: Level,
-    /// The step at which the operator raises the format level to the newest.
-    pub(crate) upgrade_at: Option<u64>,
+pub(crate) enum Access {
+    NewCluster,
+    /// The founders have the directories of the first release, so the format level is raised as that of older data.
+    AfterUpgrade,
 }
 
 impl Access {
-    /// Every fourth seed has users and syncs: at the newest format level, at level 8, or upgrading from 8 or 9.
+    /// Every fourth seed has users and syncs.
     fn of(seed: u64) -> Option<Self> {
-        let upgrade_at = Some(random_for(seed, 5).random_range(2_000..7_000));
         match seed % 16 {
-            2 => Some(Self { level: Level::NEWEST, upgrade_at: None }),
-            10 => Some(Self { level: Level::CHECKED_APPLY, upgrade_at }),
-            6 => Some(Self { level: Level::LINKED_VALUES, upgrade_at: None }),
-            14 => Some(Self { level: Level::LINKED_VALUES, upgrade_at }),
+            2 | 6 | 14 => Some(Self::NewCluster),
+            10 => Some(Self::AfterUpgrade),
             _ => None,
         }
     }
@@ -543,6 +538,6 @@ impl fmt::Display for Plan {
             write!(f, ", episodes, zones {:?}, clock rates {clock_rates:?}, read leases {leases}", &zones[..founders])?;
             write!(f, ", local reads {:?}", self.settings.local_reads)?;
         }
-        self.access.map_or(Ok(()), |access| write!(f, ", users and syncs at level {}", access.level))
+        self.access.map_or(Ok(()), |access| write!(f, ", users and syncs ({access:?})"))
     }
 }

@@ -203,7 +203,7 @@ fn admin(random: &mut SmallRng, tokens: &[Credential]) -> Request {
     }
 }
 
-/// In a request that sets a role, replaces the prefix `a/1` by that key or by a range. That needs format level 9.
+/// In a request that sets a role, replaces the prefix `a/1` by that key or by a range.
 pub(crate) fn with_ranges(request: Request) -> Request {
     let Some(Effect::Users(UserChange::SetRole { name, grants })) = request.effect.clone() else { return request };
     let (narrow, wide): (Vec<_>, Vec<_>) = grants.iter().partition(|grant| grant.prefix == "a/1");

@@ -11,7 +11,7 @@ use axum::body::Body;
 use futures::FutureExt as _;
 use futures::channel::oneshot;
 use quorate::internals::node::Node;
-use quorate::internals::state::{Grant, Level, MirrorChange, Token, UserChange, Users};
+use quorate::internals::state::{Grant, MirrorChange, Token, UserChange, Users};
 use quorate::wire::SyncDeclaration;
 use rand::RngExt;
 use rand::rngs::SmallRng;
@@ -44,9 +44,7 @@ fn token(id: &str, user: &str) -> Token {
 
 async fn enable_auth(node: Node, site: &str) {
     let turn_on = UserChange::TurnOn { id: site.to_owned(), token: token(site, "root") };
-    while node.raise_level(Level::NEWEST, Node::deadline_in(TIMEOUT)).await.is_err()
-        || node.change_users(turn_on.clone(), Node::deadline_in(TIMEOUT)).await.is_err()
-    {
+    while node.change_users(turn_on.clone(), Node::deadline_in(TIMEOUT)).await.is_err() {
         tokio::time::sleep(RETRY_PAUSE).await;
     }
 }

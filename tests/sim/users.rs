@@ -38,6 +38,9 @@ use crate::sim::{jwt, syncs};
 /// The step at which users begin: the cluster has had the time to form.
 const BEGIN: u64 = 700;
 
+/// A token without an expiry stays in use for long, and few session tokens would be extended.
+const EXPIRING_SHARE: f64 = 0.9;
+
 /// The mean number of steps between requests.
 const REQUEST_INTERVAL: u32 = 12;
 
@@ -117,12 +120,13 @@ impl Users {
 impl World {
     /// Users send requests and the bodies that are due. `active` is false once the faults have ended.
     pub(crate) fn users_call(&mut self, active: bool) {
-        let Some(access) = self.plan.access.filter(|_| self.now >= BEGIN) else { return };
-        if self.now.is_multiple_of(SETUP_INTERVAL) {
-            let is_upgraded = access.upgrade_at.is_some_and(|at| at <= self.now);
-            self.set_up(if is_upgraded { Level::NEWEST } else { access.level }, active);
+        if self.plan.access.is_none() || self.now < BEGIN {
+            return;
         }
-        if active && self.now.is_multiple_of(LEASE_INTERVAL) && self.checks.level() >= Level::NEWEST {
+        if self.now.is_multiple_of(SETUP_INTERVAL) {
+            self.set_up(active);
+        }
+        if active && self.now.is_multiple_of(LEASE_INTERVAL) {
             self.use_lease();
             if self.now.is_multiple_of(3 * LEASE_INTERVAL) {
                 self.share_lease();
@@ -147,14 +151,11 @@ impl World {
         }
         if active && self.users.random.random_ratio(1, REQUEST_INTERVAL) {
             let running: Vec<MachineIndex> = (0..MACHINES).filter(|place| self.machines[*place].runs()).collect();
-            // A claim mapping would raise the format level.
-            let has_mappings = self.checks.level() >= Level::CHECKED_APPLY;
             let Users { random, tokens, sent, .. } = &mut self.users;
             let Some(&place) = running.get(random.random_range(0..running.len().max(1))) else { return };
             *sent += 1;
-            let request = requests::draw(random, *sent, place, tokens);
-            let request = if has_mappings { requests::with_ranges(request) } else { request };
-            let with_claims = (has_mappings && random.random_bool(0.5)).then(|| {
+            let request = requests::with_ranges(requests::draw(random, *sent, place, tokens));
+            let with_claims = random.random_bool(0.5).then(|| {
                 *sent += 1;
                 requests::draw_with_claims(random, *sent, place, tokens)
             });
@@ -213,23 +214,16 @@ impl World {
         });
     }
 
-    /// Does the operator's next pending task: raise the format level, declare or resume a sync, or issue a token.
-    fn set_up(&mut self, level: Level, active: bool) {
-        self.machines.iter().for_each(|machine| machine.advertise_level(level));
+    /// Does the operator's next pending task: declare or resume a sync, or issue a token.
+    fn set_up(&mut self, active: bool) {
         let place = self.users.random.random_range(0..MACHINES);
-        // A raise that the faults have prevented must not keep a sync paused after them.
-        let needs_raise = active && self.checks.level() < level;
-        let sync = syncs::missing(self.checks.mirrors(), !active || self.now.is_multiple_of(5 * SETUP_INTERVAL))
-            .filter(|_| !needs_raise);
-        let token = if active && !needs_raise { self.new_token() } else { None };
+        let sync = syncs::missing(self.checks.mirrors(), !active || self.now.is_multiple_of(5 * SETUP_INTERVAL));
+        let token = if active { self.new_token() } else { None };
         self.machines[place].within(|node, runtime| {
             let node = node.clone();
             // Ignore the results: the invariants see them in the committed log.
             runtime.spawn(async move {
                 let deadline = Node::deadline_in(TIMEOUT);
-                if needs_raise {
-                    drop(node.raise_level(level, deadline).await);
-                }
                 if let Some(change) = token {
                     drop(node.change_users(change, deadline).await);
                 }
@@ -244,11 +238,9 @@ impl World {
     fn new_token(&mut self) -> Option<UserChange> {
         let (wall, permissions) = (WALL_BEGIN + self.now, self.checks.permissions());
         let user = USERS.into_iter().find(|user| permissions.needs_token(user, wall))?;
-        // A token without an expiry stays in use for long, and few session tokens would be extended.
-        let expiring_share = if self.checks.level() >= Level::NEWEST { 0.9 } else { 0.5 };
         let Users { random, tokens, .. } = &mut self.users;
         // Where clocks jump, the members disagree on whether a token has expired.
-        let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(expiring_share);
+        let expires = !self.plan.kinds.contains(&Kind::Clock) && random.random_bool(EXPIRING_SHARE);
         let expires = expires.then(|| WallTime::new(wall + random.random_range(300..2_000)));
         let mut credential = Credential::numbered(tokens.len(), user);
         if expires.is_some() && !tokens.len().is_multiple_of(4) {

@@ -25,7 +25,7 @@ use crate::sim::invariants::{Checks, Events, Violation, check_converged, is_conv
 use crate::sim::machine::{Crash, Machine, WALL_BEGIN};
 use crate::sim::measures::Measures;
 use crate::sim::network::{Load, MachineIndex, Network};
-use crate::sim::plan::{DIRECTORY, Kind, MACHINES, Plan, random_for};
+use crate::sim::plan::{Access, DIRECTORY, Kind, MACHINES, Plan, random_for};
 use crate::sim::standby::Standby;
 use crate::sim::storage;
 use crate::sim::store::Store;
@@ -246,7 +246,9 @@ impl World {
         let outside = Outside { planted: options.planted, ..Outside::default() };
         for (machine, access) in machines.iter_mut().filter_map(|machine| Some((machine, plan.access?))) {
             machine.outside = Some(outside.clone());
-            machine.advertise_level(access.level);
+            if access == Access::AfterUpgrade && machine.place < plan.settings.founders {
+                machine.write_first_identity();
+            }
         }
         machines.iter_mut().filter(|_| plan.settings.script.is_some()).for_each(Machine::add_disk);
         if plan.settings.archive.is_some_and(|archive| archive.url == DIRECTORY) {

@@ -12,13 +12,11 @@ use std::time::Duration;
 
 use quorate::internals::api::{ApiConfig, JwtKeys, SetupSecret};
 use quorate::internals::config::DECLARE;
-use quorate::internals::node::{
-    ArchiveConfig, Directory, Identity, Join, MemberPolicy, Node, NodeConfig, Origin, Role,
-};
+use quorate::internals::node::{ArchiveConfig, Join, MemberPolicy, Node, NodeConfig, Origin, Role};
 use quorate::internals::raft::{Engines, LogConfig, RaftConfig, Timers};
-use quorate::internals::state::{Grant, Level, Permission, StateConfig};
+use quorate::internals::state::{Grant, Permission, StateConfig};
 use quorate::server::{AuditConfig, EtcdConfig, MemberConfig, Server};
-use quorate::types::{ClusterId, Member, NodeId};
+use quorate::types::Member;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -144,22 +142,6 @@ async fn start_single(front_end: FrontEnd) -> TestNode {
     let first = BTreeMap::from([("n1".to_owned(), peers.local_addr().unwrap().to_string())]);
     let mut node = run("n1", dir.path(), &first, Timers::default(), front_end, bind(), peers);
     ready(&mut node).await;
-    node._dir = Some(dir);
-    node
-}
-
-/// A node that stays at format level 1 until a request needs more. It continues a bootstrap that the first release
-/// began.
-pub(crate) async fn single_node_at_first_level() -> TestNode {
-    single_node_at_first_level_with_etcd(EtcdConfig::default()).await
-}
-
-pub(crate) async fn single_node_at_first_level_with_etcd(etcd: EtcdConfig) -> TestNode {
-    let dir = tempfile::tempdir().unwrap();
-    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(1), name: "n1".into(), has_log: false };
-    Directory::open(dir.path()).unwrap().write_identity(&identity).unwrap();
-    let mut node = single_node_with_etcd_in(dir.path(), bind(), etcd).await;
-    assert_eq!(node.node.format_levels().level, Level::FIRST);
     node._dir = Some(dir);
     node
 }

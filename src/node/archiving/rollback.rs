@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 
 use crate::clock;
+use crate::node::cluster::level_gate;
 use crate::raft::RaftNode;
 use crate::state::command::Command;
 use crate::types::fencing::UNSEEN_REVISIONS;
@@ -23,6 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Skips the revisions that the cluster may have issued before its rollback. `archived` is the highest one in the
 /// archive. An earlier skip is enough if it has reached the time `written`. Returns whether the skip is complete.
 pub(super) async fn skip_lost_revisions(raft: RaftNode, archived: Revision, written: WallTime) -> bool {
+    // Older format levels ignore a skip.
+    level_gate::opened(&raft).await;
     let _ = raft.read_barrier(clock::now() + TIMEOUT).await;
     let applied = raft.reader().applied();
     // Another member or target has caused the skip. A second one would give feeds another gap.

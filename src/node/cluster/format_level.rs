@@ -1,13 +1,11 @@
 //! The format level of the cluster: the current level, the levels that members support, and raising it.
 //!
-//! Members report their newest level in probe replies ([`super::probes`]); a member that reports none supports only the
-//! first. The level is raised on request, by a feature that needs it, or by the leader once all members have supported
-//! it for [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. After a raise, each member marks its data
-//! directory, so that older versions refuse it.
+//! Older data is raised to [`Level::LOWEST_SERVED`] at once, and a quorum is enough for that ([`super::level_gate`]). So
+//! is a new cluster, to the level that all its initial members have supported during the bootstrap.
 //!
-//! The level is never raised while a member does not support it or does not respond, with one exception. If all initial
-//! members support the newest level, the bootstrap marks their directories in advance. The leader raises the level to
-//! that mark at once, and needs no response from an initial member.
+//! A higher level needs all members to support it, which they report in probe replies ([`super::probes`]). It is raised
+//! on request, or by the leader after [`AUTO_RAISE_DELAY`]. Until then every member can be downgraded. After any raise,
+//! each member marks its data directory, so that older versions refuse it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,12 +17,11 @@ use crate::node::context::Context;
 use crate::node::kv::read::barrier_error;
 use crate::node::kv::submit::Submitter;
 use crate::node::lifecycle::bootstrap::LocalIdentity;
-use crate::node::request::WriteError;
-use crate::raft::RaftNode;
-use crate::state::command::Operation;
-use crate::state::{Level, Rejection};
-use crate::types::NodeId;
-use crate::types::limits::FIRST_IDS;
+use crate::node::request::{ReadError, WriteError};
+use crate::raft::{Leader, RaftNode};
+use crate::state::command::{Command, Operation};
+use crate::state::{Level, Principal, Rejection};
+use crate::types::{NodeId, WallTime};
 
 /// The leader raises the level automatically once all members have supported the new one for this long.
 const AUTO_RAISE_DELAY: Duration = Duration::from_hours(24);
@@ -32,8 +29,8 @@ const AUTO_RAISE_DELAY: Duration = Duration::from_hours(24);
 /// The timeout of an automatic raise.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause before members that did not respond are probed again.
-pub(in crate::node) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// The pause before a raise, or the marking of the directory, is tried again.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// The format level of the cluster, and the members that block a raise.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -73,24 +70,13 @@ impl FormatLevel {
         Self { context, prober }
     }
 
-    /// Whether the format level may be raised at once, because the cluster was just bootstrapped.
-    pub(in crate::node) fn is_new_cluster(&self) -> bool {
-        let levels = self.recent_levels(self.marked_level());
-        levels.level < levels.newest && !levels.has_older_member()
-    }
-
-    /// The level that this node's directory is marked with. All initial members have reported that they support it.
     fn marked_level(&self) -> Level {
         self.context.local.directory().level()
     }
 
     /// The current level, and the members that block a raise according to their latest probe replies.
     pub(in crate::node) fn status(&self) -> FormatLevels {
-        self.recent_levels(Level::NEWEST)
-    }
-
-    fn recent_levels(&self, newest: Level) -> FormatLevels {
-        self.levels_by(newest, |id| self.prober.recent_reply(id).map(|reply| reply.level))
+        self.levels_by(Level::NEWEST, |id| self.prober.recent_reply(id).map(|reply| reply.level))
     }
 
     /// Fails unless this node has applied a raise to `needed` or higher.
@@ -102,9 +88,7 @@ impl FormatLevel {
     fn levels_by(&self, newest: Level, supported_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {
         let Some(raft) = self.context.started() else { return FormatLevels { newest, ..FormatLevels::default() } };
         let others = raft.roster().members.into_iter().filter(|(id, _)| *id != raft.id());
-        let is_marked = self.marked_level() >= newest;
-        let agreed_by = |id: NodeId| (is_marked && id.get() <= FIRST_IDS).then_some(newest);
-        let known = others.map(|(id, member)| (member.name, supported_by(id).or_else(|| agreed_by(id))));
+        let known = others.map(|(id, member)| (member.name, supported_by(id)));
         let known = known.chain([(self.context.member.name.clone(), Some(Level::NEWEST))]);
         let level = if raft.integrity().is_unloaded() { self.marked_level() } else { raft.reader().applied().level };
         let held_back_by = known.filter(|(_, supported)| level < newest && *supported < Some(newest)).collect();
@@ -119,6 +103,10 @@ impl FormatLevel {
         deadline: Instant,
     ) -> Result<Level, WriteError> {
         let raft = self.context.raft().map_err(WriteError::NotReady)?;
+        let level = raft.reader().applied().level;
+        if level >= to {
+            return Ok(level);
+        }
         let levels = loop {
             // Earlier replies do not count: a member may have stopped since, and may come back with an older version.
             let replies = self.prober.probe_all(raft, Some(deadline)).await;
@@ -158,23 +146,72 @@ impl FormatLevel {
         if !raft.roster().members.contains_key(&raft.id()) {
             return;
         }
-        let is_new = self.is_new_cluster();
-        let levels = self.recent_levels(if is_new { self.marked_level() } else { Level::NEWEST });
-        let FormatLevels { level, newest, held_back_by } = &levels;
-        let level = *level;
-        let newest = *newest;
-        if level >= newest || levels.has_older_member() {
+        let levels = self.status();
+        if levels.level >= levels.newest || levels.has_older_member() {
             *supported_since = None;
             return;
         }
         // A member that is unreachable for a while does not restart the wait, but all must respond for the raise.
-        if held_back_by.is_empty()
-            && (is_new || supported_since.get_or_insert_with(clock::now).elapsed() >= AUTO_RAISE_DELAY)
+        if levels.held_back_by.is_empty()
+            && supported_since.get_or_insert_with(clock::now).elapsed() >= AUTO_RAISE_DELAY
             && raft.leads()
-            && let Err(error) = self.raise(submitter, newest, clock::now() + TIMEOUT).await
+            && let Err(error) = self.raise(submitter, levels.newest, clock::now() + TIMEOUT).await
         {
             tracing::debug!(%error, "the format level was not raised");
         }
+    }
+
+    /// Returns once this node has applied the level that opens the gate, or the higher one of its bootstrap.
+    pub(super) async fn raise_at_start(&self, raft: &RaftNode) {
+        let to = self.marked_level().max(Level::LOWEST_SERVED);
+        let mut changes = raft.changes();
+        while raft.reader().applied().level < to {
+            // A leader that runs 0.4.0 would wait for all members, and for a day.
+            let must_propose = match raft.leader() {
+                Leader::Other(id, _) => self.runs_0_4_0(id),
+                Leader::Me | Leader::None => raft.leads(),
+            };
+            if must_propose && let Err(error) = Box::pin(self.raise_with_quorum(raft, to)).await {
+                tracing::debug!(%error, "the format level was not raised");
+            }
+            let _ = tokio::time::timeout(RETRY_PAUSE, changes.changed()).await;
+        }
+    }
+
+    /// The commit proves a quorum that supports the level, because no entry is sent to an outdated member.
+    async fn raise_with_quorum(&self, raft: &RaftNode, to: Level) -> Result<(), ReadError> {
+        let deadline = clock::now() + TIMEOUT;
+        self.context.raft_at_any_level().map_err(ReadError::NotReady)?;
+        self.context.resumed(raft, deadline).await?;
+        // The log may have the raise already.
+        raft.read_barrier(deadline).await.map_err(barrier_error)?;
+        if raft.reader().applied().level >= to || (self.marked_level() < to && self.depends_on_0_4_0(raft).await) {
+            return Ok(());
+        }
+        let operation = Operation::Raise(to);
+        let command = Command { proposed_at: WallTime::ZERO, principal: Principal::System, request: None, operation };
+        match raft.submit(command, deadline).await {
+            Ok(_) => tracing::info!(format_level = to.get(), "the format level was raised"),
+            Err(error) => tracing::debug!(%error, "the format level was not raised"),
+        }
+        Ok(())
+    }
+
+    /// Whether a member is missing, and the quorum would need members that run 0.4.0. The missing one may return with an
+    /// earlier release, and as the leader, 0.4.0 would send it entries that it misreads.
+    async fn depends_on_0_4_0(&self, raft: &RaftNode) -> bool {
+        let replies = self.prober.probe_all(raft, None).await;
+        let roster = raft.roster();
+        let responds = |id: &NodeId| *id == raft.id() || replies.contains_key(id);
+        let upgraded = roster.voters.iter().filter(|id| responds(id) && !self.runs_0_4_0(**id)).count();
+        !roster.members.keys().all(responds)
+            && replies.keys().any(|id| self.runs_0_4_0(*id) && roster.voters.contains(id))
+            && upgraded * 2 <= roster.voters.len()
+    }
+
+    /// Later releases have a report in each probe reply, and earlier ones get no probe.
+    fn runs_0_4_0(&self, id: NodeId) -> bool {
+        self.prober.profiles().get(&id).is_some_and(|profile| profile.resumption.is_none())
     }
 }
 

@@ -3,6 +3,7 @@
 pub(super) mod description;
 pub(super) mod format_level;
 pub(super) mod leader_transfer;
+pub(super) mod level_gate;
 pub(super) mod monitor;
 pub(super) mod neighbours;
 pub(super) mod probes;

@@ -1,19 +1,17 @@
 //! The periodic task that probes the other members, and acts on the results.
 //!
 //! Each round also measures the local fsync latency, refreshes the data directory's reserves, and raises the format
-//! level if that is due. Beside the rounds, the leadership is transferred away from a full disk.
+//! level if that is due. Beside the rounds, older data is raised, and the leadership is transferred away from a full disk.
 
 use std::sync::Arc;
 
-use super::format_level::{self, FormatLevel};
+use super::format_level::FormatLevel;
 use super::leader_transfer::Transfers;
+use super::level_gate;
 use super::probes::INTERVAL;
 use crate::clock;
 use crate::node::datadir::DataDir;
 use crate::node::kv::submit::Submitter;
-
-/// The number of initial probe rounds with a short interval, because the members of a new cluster start one by one.
-const QUICK_ROUNDS: u64 = 50;
 
 /// The dependencies of the periodic probe task.
 #[derive(Clone)]
@@ -27,14 +25,14 @@ pub(in crate::node) struct Monitor {
 impl Monitor {
     /// Probes the other members periodically until this future is dropped.
     pub(in crate::node) async fn run(self) {
-        let transfers = self.transfers.clone();
+        let Self { transfers, level, .. } = self.clone();
         let watch_disk = async {
             loop {
                 tokio::time::sleep(transfers.peers.timers.heartbeat).await;
                 leave_full_disk(&transfers).await;
             }
         };
-        futures::future::join(self.probe(), watch_disk).await;
+        futures::future::join3(self.probe(), level.raise_at_start(&transfers.peers.raft), watch_disk).await;
     }
 
     async fn probe(self) {
@@ -43,14 +41,19 @@ impl Monitor {
         let prober = &transfers.prober;
         let mut warned = false;
         let mut supported_since = None;
-        for round in 0..u64::MAX {
+        loop {
+            let was_open = level_gate::is_open(raft);
             prober.measure_fsyncs(raft);
             datadir.refresh(raft);
             prober.probe_all(raft, None).await;
             warned = prober.warn_of_short_timers(warned);
             level.raise_when_due(&submitter, raft, &mut supported_since).await;
-            let is_established = round >= QUICK_ROUNDS || !level.is_new_cluster();
-            tokio::time::sleep(if is_established { INTERVAL } else { format_level::RETRY_PAUSE }).await;
+            tokio::select! {
+                biased;
+                // The members of a new cluster start one by one, so the first rounds miss some.
+                () = level_gate::opened(raft), if !was_open => {}
+                () = tokio::time::sleep(INTERVAL) => {}
+            }
         }
     }
 }

@@ -10,11 +10,7 @@
 //!                                         (1), its spare bytes (8), and if authentication
 //!                                         is enabled its cluster (8) and applied index (8), or else zeros; then
 //!                                         an `Appendix` and the tail of its profile; more may follow
-//! 0xF8 | version (1) | other bytes        echoed unchanged
 //! ```
-//!
-//! The first release echoes the zeros: its clock is unknown, and it supports only the first level. Up to 0.2.0, a
-//! reply ends after the first byte about the disk. 0.3.0 stops all puts for a full disk whose second byte is not zero.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -42,9 +38,6 @@ pub(in crate::node) const PROBE_REQUEST: &[u8] = &[HEADER[0], HEADER[1], 0, 0, 0
 
 /// Where the profile starts in a reply.
 const PROFILE_OFFSET: usize = 37;
-
-/// The longest message that is echoed, in bytes.
-const ECHO_BYTES_MAX: usize = 64;
 
 /// How often each member is probed. The probes also keep the heartbeat connections open, which follower reads need.
 pub(in crate::node) const INTERVAL: Duration = Duration::from_secs(2);
@@ -109,8 +102,7 @@ pub(in crate::node) struct AuthMark {
 /// A member's reply to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::node) struct ProbeReply {
-    /// The member's wall clock; `None` if it runs the first release.
-    wall: Option<WallTime>,
+    wall: WallTime,
     /// The newest format level that the member supports.
     pub(in crate::node) level: Level,
     pub(in crate::node) disk: DiskReport,
@@ -118,32 +110,20 @@ pub(in crate::node) struct ProbeReply {
 }
 
 impl ProbeReply {
-    /// Decodes a reply. The first release echoes the request. `added` is for [`DiskReport::measured_at`].
-    fn read(answer: &[u8], added: u64) -> Self {
-        let reported = |answer: &[u8]| {
-            let (time, rest) = answer.strip_prefix(&HEADER)?.split_first_chunk()?;
-            let (&[level, is_short], rest) = rest.split_first_chunk()?;
-            let mut disk = DiskReport { is_short: is_short != 0, measured_at: added, ..DiskReport::UNKNOWN };
-            if let Some(&[_, ref spare @ ..]) = rest.first_chunk::<9>() {
-                disk.spare = u64::from_le_bytes(*spare);
-            }
-            if let Some(appendix) = Appendix::read(answer) {
-                disk.is_freeing = appendix.is_freeing;
-                disk.measured_at = added.saturating_sub(appendix.unmeasured_bytes);
-                // After a restart, this node's count does not reach back that far.
-                let earlier = appendix.unmeasured_bytes.saturating_sub(added);
-                disk.spare = disk.spare.saturating_sub(earlier.saturating_mul(DiskReport::COPIES));
-            }
-            let number =
-                |at: usize| rest.get(at..).and_then(<[u8]>::first_chunk).copied().map_or(0, u64::from_le_bytes);
-            let auth = AuthMark { cluster: ClusterId::new(number(9)), index: number(17) };
-            Some(Self { wall: Some(WallTime::new(u64::from_le_bytes(*time))), level: Level::new(level), disk, auth })
-        };
-        reported(answer).unwrap_or(Self {
-            wall: None,
-            level: Level::FIRST,
-            disk: DiskReport::UNKNOWN,
-            auth: AuthMark::default(),
+    /// Decodes a reply. `added` is for [`DiskReport::measured_at`].
+    fn read(reply: &[u8], added: u64) -> Option<Self> {
+        let Appendix { is_freeing, unmeasured_bytes, .. } = Appendix::read(reply)?;
+        let number = |at: usize| reply.get(at..)?.first_chunk().copied().map(u64::from_le_bytes);
+        let &[level, is_short] = reply.get(PROBE_REQUEST.len()..)?.first_chunk()?;
+        // After a restart, this node's count does not reach back that far.
+        let earlier = unmeasured_bytes.saturating_sub(added);
+        let spare = number(13)?.saturating_sub(earlier.saturating_mul(DiskReport::COPIES));
+        let measured_at = added.saturating_sub(unmeasured_bytes);
+        Some(Self {
+            wall: WallTime::new(number(HEADER.len())?),
+            level: Level::new(level),
+            disk: DiskReport { is_short: is_short != 0, is_freeing, spare, measured_at },
+            auth: AuthMark { cluster: ClusterId::new(number(21)?), index: number(29)? },
         })
     }
 }
@@ -173,7 +153,7 @@ impl ProbeReplies {
     }
 }
 
-/// The end of a probe's reply. Releases up to 0.3.0 send at most the profile.
+/// The end of a probe's reply.
 #[derive(Serialize, Deserialize)]
 struct Appendix {
     profile: Profile,
@@ -194,15 +174,10 @@ impl Appendix {
 /// after a partition, so this opens a new one.
 pub(super) async fn ask_profile(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Profile> {
     let reply = transport.call_fresh(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
-    Some(read_profile(&reply))
+    Some(Appendix::read(&reply)?.profile)
 }
 
-fn read_profile(reply: &[u8]) -> Profile {
-    let without_appendix = || postcard::from_bytes(reply.get(PROFILE_OFFSET..)?).ok();
-    Appendix::read(reply).map(|appendix| appendix.profile).or_else(without_appendix).unwrap_or_default()
-}
-
-/// The reply to a probe or an echo request; `None` for any other message. `added` is `RaftNode::added_bytes`.
+/// The reply to a probe; `None` for any other message. `added` is `RaftNode::added_bytes`.
 pub(in crate::node) fn echo(
     message: &Bytes,
     disk: DiskReport,
@@ -211,17 +186,17 @@ pub(in crate::node) fn echo(
     member: Option<NodeId>,
     added: u64,
 ) -> Option<Bytes> {
-    if message == PROBE_REQUEST {
-        let time = clock::wall().get().to_le_bytes();
-        let spare = disk.spare.to_le_bytes();
-        let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
-        let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
-        let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
-        let unmeasured_bytes = added.saturating_sub(disk.measured_at);
-        let appendix = Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing, unmeasured_bytes };
-        return postcard::serialize_with_flavor(&(appendix, profile.tail()), reply).ok().map(Bytes::from);
+    if message != PROBE_REQUEST {
+        return None;
     }
-    (message.len() <= ECHO_BYTES_MAX && message.starts_with(&HEADER)).then(|| message.clone())
+    let time = clock::wall().get().to_le_bytes();
+    let spare = disk.spare.to_le_bytes();
+    let auth = [auth.cluster.get(), auth.index].map(u64::to_le_bytes);
+    let status = [Level::NEWEST.get(), disk.is_short.into(), 0];
+    let reply = [&HEADER[..], &time, &status, &spare, &auth.concat()].concat();
+    let unmeasured_bytes = added.saturating_sub(disk.measured_at);
+    let appendix = Appendix { profile: profile.clone(), member, is_freeing: disk.is_freeing, unmeasured_bytes };
+    postcard::serialize_with_flavor(&(appendix, profile.tail()), reply).ok().map(Bytes::from)
 }
 
 /// Whether a reply is known to come from another member than `expected`.
@@ -232,7 +207,7 @@ fn is_from_other_member(reply: &[u8], expected: NodeId) -> bool {
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
 pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
     let answer = transport.call(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
-    Some(ProbeReply::read(&answer, 0).level)
+    Some(ProbeReply::read(&answer, 0)?.level)
 }
 
 /// Probes the other members, and keeps the measurements.
@@ -320,16 +295,17 @@ impl Prober {
                 // Stale DNS has misled that connection. The next probe uses this new one.
                 answer = transport.call_fresh(&member.peer_addr, Channel::Heartbeat, request, deadline).await.ok()?;
             }
-            let profile = read_profile(&answer);
+            let profile = Appendix::read(&answer)?.profile;
+            let reply = ProbeReply::read(&answer, added)?;
             let is_member = profile.cluster.is_none_or(|cluster| cluster == self.context.cluster_id());
             self.profiles.lock().insert(*id, profile);
             let is_member = is_member && !is_from_other_member(&answer, *id);
-            is_member.then(|| (*id, ProbeReply::read(&answer, added), asked, clock::now()))
+            is_member.then(|| (*id, reply, asked, clock::now()))
         });
         let replies: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
         let others = others.keys().copied().collect();
-        let readings = replies.iter().filter_map(|(id, reported, asked, answered)| {
-            Some((*id, ClockReading { wall: reported.wall?, asked: *asked, answered: *answered }))
+        let readings = replies.iter().map(|(id, reported, asked, answered)| {
+            (*id, ClockReading { wall: reported.wall, asked: *asked, answered: *answered })
         });
         raft.clocks().note(&others, readings);
         let reported = replies.iter().map(|(id, reported, ..)| (*id, *reported)).collect();
@@ -392,19 +368,18 @@ mod tests {
     }
 
     #[test]
-    fn only_echo_requests_are_echoed() {
+    fn only_a_probe_gets_a_reply() {
         let back = |bytes: &'static [u8]| {
             echo(&Bytes::from_static(bytes), DiskReport::UNKNOWN, AuthMark::default(), &Profile::default(), None, 0)
         };
-        assert_eq!(back(b"\xF8\x01").as_deref(), Some(&b"\xF8\x01"[..]));
-        assert_eq!(back(b"\xF8\x01more").as_deref(), Some(&b"\xF8\x01more"[..]));
-        for foreign in [&b""[..], b"\xF8", b"\xF8\x02", b"\xF1\x01", &[0xF8; 65]] {
+        assert!(back(PROBE_REQUEST).is_some());
+        for foreign in [&b""[..], b"\xF8", b"\xF8\x01", b"\xF8\x02", b"\xF1\x01", &[0xF8; 65]] {
             assert_eq!(back(foreign), None, "{foreign:?}");
         }
     }
 
     #[test]
-    fn probe_replies_of_all_releases_are_decoded() {
+    fn probe_replies_are_decoded_from_0_4_0_on() {
         assert_eq!(PROBE_REQUEST, b"\xF8\x01\0\0\0\0\0\0\0\0");
         let before = clock::wall();
         let auth = AuthMark { cluster: ClusterId::new(5), index: 300 };
@@ -418,24 +393,18 @@ mod tests {
                 [1, 5, 0, 0, 0, 0, 0, 0, 0, 1, 2, 1, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]
             );
             assert_eq!([2, 3].map(|id| is_from_other_member(&answer, NodeId::new(id))), [false, true]);
-            assert_eq!(read_profile(&answer[..answer.len() - 10]), profile, "0.4.0 sends no tail");
-            assert!(!is_from_other_member(&answer[..answer.len() - 14], NodeId::new(3)), "0.3.0 sends no id");
-            let reported = ProbeReply::read(&answer, 12);
-            assert!((before..=clock::wall()).contains(&reported.wall.unwrap()));
+            let reported = ProbeReply::read(&answer, 12).unwrap();
+            assert!((before..=clock::wall()).contains(&reported.wall));
             assert_eq!((reported.level, reported.disk, reported.auth), (Level::NEWEST, disk, auth));
-            assert_eq!(ProbeReply::read(&answer, 2).disk.spare_at(2), disk.spare_at(12));
-            // The reply of 0.2.0 is shorter.
-            assert_eq!(ProbeReply::read(&answer[..12], 0).disk, DiskReport { is_short, ..DiskReport::UNKNOWN });
-            // A later release may append fields.
-            assert_eq!(ProbeReply::read(&[&answer[..], b"more"].concat(), 12), reported);
+            assert_eq!(ProbeReply::read(&answer, 2).unwrap().disk.spare_at(2), disk.spare_at(12));
+            // 0.4.0 sends no tail, and a later release may append fields.
+            for other in [&answer[..answer.len() - 10], &[&answer[..], b"more"].concat()] {
+                assert_eq!(Appendix::read(other).unwrap().profile, profile);
+                assert_eq!(ProbeReply::read(other, 12), Some(reported));
+            }
+            assert_eq!(ProbeReply::read(&answer[..answer.len() - 14], 12), None);
         }
-        for other in [PROBE_REQUEST, b"", b"\xF8\x01", b"\xF8\x01more", b"\xF8\x021234567812", b"\xF8\x01123456789"] {
-            assert_eq!(
-                ProbeReply::read(other, 0),
-                ProbeReply { wall: None, level: Level::FIRST, disk: DiskReport::UNKNOWN, auth: AuthMark::default() },
-                "{other:?}"
-            );
-        }
+        assert_eq!(ProbeReply::read(PROBE_REQUEST, 0), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -444,15 +413,15 @@ mod tests {
         let silence = Duration::from_secs(5);
         let id = NodeId::new(2);
         let reported = |level, is_short| ProbeReply {
-            wall: None,
+            wall: WallTime::ZERO,
             level,
             disk: DiskReport { is_short, ..DiskReport::UNKNOWN },
             auth: AuthMark::default(),
         };
         let level = || replies.recent(id, silence).map(|reported| reported.level);
         assert_eq!(level(), None);
-        replies.record(&[id].into(), &[(id, reported(Level::COMPACTION, true))].into());
-        assert_eq!((level(), replies.disks()[0].is_short), (Some(Level::COMPACTION), true));
+        replies.record(&[id].into(), &[(id, reported(Level::NEWEST, true))].into());
+        assert_eq!((level(), replies.disks()[0].is_short), (Some(Level::NEWEST), true));
         tokio::time::advance(silence).await;
         assert_eq!((level(), replies.disks()[0].is_short), (None, true), "a full disk is still full");
         // The member may have been downgraded.

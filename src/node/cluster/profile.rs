@@ -1,6 +1,6 @@
 //! What a node reports about its cluster and its settings, at the end of its replies to probes and bootstrap messages.
 //!
-//! Earlier releases send no profile, and ignore one.
+//! Releases before 0.3.0 send no profile.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

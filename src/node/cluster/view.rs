@@ -26,7 +26,7 @@ use crate::node::context::Context;
 use crate::node::peer_call::{MessageType, PeerRequest, Peers, Recipient};
 use crate::node::status::{ClusterStatus, MemberStatus, ViewSource};
 use crate::raft::{Leader, RaftNode, Roster, Timers};
-use crate::transport::Channel;
+use crate::transport::{Channel, Transport};
 use crate::types::{LogIndex, LogPosition, Member, NodeId, Term, build};
 
 /// The minimum response timeout. The election timeout is used if it is longer.
@@ -130,6 +130,17 @@ fn local_report(Peers { raft, transport, timers, .. }: &Peers) -> MemberReport {
         roster: roster.position.filter(|_| roster.committed).map(known),
         version: build::reported_version(),
     }
+}
+
+/// Whether the member at `address`, of whatever release, reports that it leads a quorum.
+pub(in crate::node) async fn leads(
+    transport: &dyn Transport,
+    address: &str,
+    member: Recipient,
+    deadline: Instant,
+) -> bool {
+    let response = transport.ask_anybody(address, Channel::Control, ViewRequest.encode(member), deadline).await;
+    response.is_ok_and(|response| ViewRequest::decode_response(&response).is_ok_and(|report| report.leads))
 }
 
 /// Collects the status of the cluster from all members.

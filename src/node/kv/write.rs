@@ -54,6 +54,7 @@ impl Node {
         request: Option<RequestId>,
         deadline: Instant,
     ) -> Result<TxnReply, WriteError> {
+        self.await_level(deadline).await.map_err(WriteError::before)?;
         self.await_rollback_check(deadline).await?;
         let raft = self.0.context.raft().map_err(WriteError::NotReady)?;
         if let Some(txn) = operation.txn() {

@@ -246,7 +246,12 @@ mod tests {
         };
         let handler = node.peer_handler();
         handler.handle(Channel::Control, probe("anonymous:1")).await.unwrap();
-        let verified = crate::transport::PeerCaller { name: Some("n2".into()), has_certificate: true, is_local: false };
+        let verified = crate::transport::PeerCaller {
+            name: Some("n2".into()),
+            has_certificate: true,
+            is_local: false,
+            may_be_outdated: false,
+        };
         handler.handle_of(&verified, Channel::Control, probe("verified:1")).await.unwrap();
         for address in ["unlisted:1", "listed:1"] {
             handler.handle(Channel::Control, MessageType::Bootstrap.encode(&(Request::Probe, address))).await.unwrap();

@@ -11,6 +11,7 @@ mod execute;
 pub(super) mod lockout;
 pub(super) mod open;
 pub(super) mod operator_bootstrap;
+mod outdated_quorum;
 mod plan;
 pub(super) mod rejoin;
 mod search;

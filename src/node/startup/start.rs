@@ -1,5 +1,5 @@
-//! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background
-//! tasks. Nothing is served before the node has an identity.
+//! Starts a node: opens the data directory, obtains an identity, opens Raft, and spawns the background tasks. Nothing
+//! is served before the node has an identity, and has applied a format level that opens `cluster::level_gate`.
 //!
 //! The caller's peer listener must serve [`Node::peer_handler`] before [`Node::start`] is called.
 
@@ -84,6 +84,7 @@ impl Node {
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
         let context = &self.0.context;
         let startup = Startup { context, config, raft_runtime: context.options.raft_runtime.as_ref() };
+        Box::pin(startup.refuse_outdated_quorum()).await?;
         cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
         let peers = &context.search.settings.peers;
         let neighbours = Neighbours {

@@ -31,6 +31,13 @@ pub enum StartError {
          the upgrade"
     )]
     WouldLockOut,
+    /// These members run a release before 0.4.0, and have a quorum.
+    #[error(
+        "the cluster still runs on a release before 0.4.0 ({0}), which allows no rolling upgrade to this one; the data \
+         was not changed. Stop all members, then start them with this release. To upgrade without downtime, go to 0.4.0 \
+         first, and run 'quorate level raise' there. See docs/operate/upgrade.md"
+    )]
+    OutdatedQuorum(String),
     /// The local data is corrupt or missing, and the node could not rejoin.
     #[error("{lost}; {why}")]
     NotTakenAnew {
@@ -56,7 +63,7 @@ impl StartError {
             Self::Directory(error) => error.is_damage(),
             Self::Raft(error) => error.is_damage(),
             Self::NotTakenAnew { lost, .. } => lost.is_damage(),
-            Self::NoIdentity(_) | Self::Forming(_) | Self::WouldLockOut => false,
+            Self::NoIdentity(_) | Self::Forming(_) | Self::WouldLockOut | Self::OutdatedQuorum(_) => false,
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! - It accepts only messages of this cluster for this node. With mutual TLS, the sender must be the member that the
 //!   certificate names.
+//! - It rejects the messages of a member that runs a release before 0.4.0.
 //! - A forwarded command is proposed here or rejected, never forwarded again.
 
 use std::io;
@@ -35,7 +36,7 @@ use crate::raft::replication::heartbeat;
 use crate::raft::replication::snapshot_transfer::Receiver;
 use crate::raft::types::{Entry, LogId, TypeConfig, Vote};
 use crate::replica::space::{data_dir_of, no_space};
-use crate::state::{Batch, Outcome};
+use crate::state::{Batch, Level, Outcome};
 use crate::telemetry::stages::{self, Stage};
 use crate::transport::{BoxFuture, Channel, FRAME_BYTES_MAX, PeerCaller, PeerHandler};
 use crate::types::NodeId;
@@ -65,17 +66,16 @@ pub(in crate::raft) struct PeerServer {
 
 impl PeerHandler for PeerServer {
     fn handle(&self, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(None, channel, request))
+        Box::pin(self.respond(PeerCaller::LOCAL, channel, request))
     }
 
     fn handle_of(&self, caller: &PeerCaller, channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.respond(caller.name.clone(), channel, request))
+        Box::pin(self.respond(caller.clone(), channel, request))
     }
 }
 
 impl PeerServer {
-    /// `caller` is the name in the peer's certificate, if it has one.
-    async fn respond(&self, caller: Option<String>, channel: Channel, request: Bytes) -> Option<Bytes> {
+    async fn respond(&self, caller: PeerCaller, channel: Channel, request: Bytes) -> Option<Bytes> {
         let mut hint = None;
         let answer = async {
             // The request holds its share of the memory limit until it is answered.
@@ -89,7 +89,10 @@ impl PeerServer {
                 }
             });
             let (envelope, mut decoded) = decoded.map_err(io::Error::other)?;
-            let identity_mismatch = caller.and_then(|caller| {
+            if caller.may_be_outdated {
+                Box::pin(self.refuse_outdated(envelope.from, matches!(decoded, Request::Vote(_)))).await?;
+            }
+            let identity_mismatch = caller.name.and_then(|caller| {
                 // While there is no leader, the next one may be the newest member, which this node need not know yet.
                 let allows_new_sender = !matches!(
                     decoded,
@@ -134,6 +137,20 @@ impl PeerServer {
             (None, Some(hint)) => encode_conflict(&hint).ok(),
             (None, None) => encode_response(&response).ok(),
         }
+    }
+
+    /// The transport learns a member's release when it connects. A candidate may have started just now, so it is checked
+    /// first. That is needless once the raise is in this log, because no outdated member has that entry.
+    async fn refuse_outdated(&self, from: NodeId, is_candidate: bool) -> io::Result<()> {
+        let RaftContext { peers, state, timers, .. } = &*self.node;
+        let Some(address) = peers.book.address(from) else { return Ok(()) };
+        if is_candidate && state.reader().applied().level < Level::LOWEST_SERVED {
+            peers.transport.check_release(&address, clock::now() + timers.election_min).await;
+        }
+        if peers.transport.is_outdated(&address) {
+            return Err(io::Error::other("the sender runs a release before 0.4.0; upgrade it"));
+        }
+        Ok(())
     }
 
     async fn append(

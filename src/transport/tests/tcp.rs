@@ -17,8 +17,8 @@ use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::{CONNECTIONS_PER_CHANNEL_MAX, PEERS_MAX, TcpTransport};
 
 /// This version's hello for the append channel, and the response that accepts it.
-const HELLO: &[u8; 8] = b"QPER\x01\x01\x02\x00";
-const ACCEPTED: &[u8; 8] = b"QPER\x00\x01\x01\x01";
+const HELLO: &[u8; 8] = b"QPER\x01\x02\x02\x00";
+const ACCEPTED: &[u8; 8] = b"QPER\x00\x02\x01\x02";
 
 /// A listening member and a caller.
 struct TcpRig {
@@ -257,19 +257,54 @@ async fn the_wire_format_is_a_length_and_a_body() {
 #[tokio::test]
 async fn an_incompatible_version_is_rejected_with_the_reason() {
     let rig = TcpRig::new().await;
-    assert_eq!(rig.response_to(b"QPER\x02\x07\x02\x00").await, b"QPER\x01\x00\x01\x01");
-    assert_eq!(rig.response_to(b"QPER\x01\x01\x63\x00").await, b"QPER\x03\x00\x01\x01");
+    assert_eq!(rig.response_to(b"QPER\x03\x07\x02\x00").await, b"QPER\x01\x00\x01\x02");
+    assert_eq!(rig.response_to(b"QPER\x01\x01\x63\x00").await, b"QPER\x03\x00\x01\x02");
     assert_eq!((rig.refused("version"), rig.refused("channel")), (1, 1));
 
     let newer = fake_member(|mut stream| async move {
         let mut hello = [0; 8];
         stream.read_exact(&mut hello).await.unwrap();
-        stream.write_all(b"QPER\x01\x00\x02\x07").await.unwrap();
+        stream.write_all(b"QPER\x01\x00\x03\x07").await.unwrap();
     });
     let newer = newer.await;
     let answer = rig.transport.call(&newer, Channel::Append, Bytes::new(), clock::now() + AMPLE).await.unwrap_err();
-    let message = "it speaks peer protocol versions 2 to 7, this member speaks version 1: upgrade the older of the two";
+    let message =
+        "it speaks peer protocol versions 3 to 7, this member speaks versions 1 to 2: upgrade the older of the two";
     assert_eq!(answer.to_string(), format!("can't reach {newer}: {message}"));
+}
+
+/// A member that speaks only version 1. It appends `level` to each request, and returns that as the response.
+async fn member_of_first_protocol(level: &'static [u8]) -> String {
+    fake_member(move |mut stream| async move {
+        stream.read_u64().await.unwrap();
+        stream.write_all(b"QPER\x00\x01\x01\x01").await.unwrap();
+        while let Ok(length) = stream.read_u32().await {
+            let mut request = vec![0; length as usize];
+            stream.read_exact(&mut request).await.unwrap();
+            stream.write_u32(length + level.len() as u32).await.unwrap();
+            stream.write_all(&[&request[..], level].concat()).await.unwrap();
+        }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn of_the_releases_that_speak_version_1_only_the_last_is_reached_as_a_member() {
+    let transport = TcpTransport::new(TransportMetrics::default());
+    let deadline = clock::now() + AMPLE;
+    let request = || Bytes::from_static(b"hi");
+    for (level, is_outdated) in [(&b""[..], true), (&[11], true), (&[12], false)] {
+        let address = member_of_first_protocol(level).await;
+        let response = [&b"hi"[..], level].concat();
+        assert_eq!(transport.ask_anybody(&address, Channel::Control, request(), deadline).await.unwrap(), response);
+        assert_eq!(transport.check_release(&address, deadline).await, !is_outdated);
+        assert_eq!(transport.is_outdated(&address), is_outdated);
+        assert_eq!(transport.pipe(&address, Channel::Append, deadline).await.is_err(), is_outdated);
+        match transport.call(&address, Channel::Append, request(), deadline).await {
+            Ok(answer) => assert!(!is_outdated && answer == response),
+            Err(error) => assert!(is_outdated && error.to_string().contains("a release before 0.4.0"), "{error}"),
+        }
+    }
 }
 
 #[tokio::test]

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use super::add;
 use crate::coordination::mirrors::{await_sync_error, cli_output};
-use crate::coordination::syncs::{newest_level, syncs, until};
-use crate::http::{Http, Refused, refused};
+use crate::coordination::syncs::{syncs, until};
+use crate::http::Http;
 use crate::support;
 
 const TOPIC: &str = "changes";
@@ -216,15 +216,10 @@ async fn status_events_have_a_key_only_on_a_compacted_topic() {
 }
 
 #[apply(concurrent_test!)]
-async fn tombstones_need_format_level_9_and_replace_deletes() {
-    let node = support::single_node_at_first_level().await;
+async fn tombstones_replace_deletes() {
+    let node = support::single_node().await;
     let (http, broker) = (Http::new(&node.url), Broker::start(true, 1 << 20));
     let sink = format!("{}#tombstones", broker.url());
-    let body = json!({ "sink": sink, "data": [{ "from": "k/" }] }).to_string();
-    let problem = http.refused(&Refused { body, ..refused("PUT", "/v1/syncs/topic", 409, "conflict") }).await;
-    assert!(problem.detail.contains("level 9") && syncs(&http).await.is_empty(), "{}", problem.detail);
-
-    newest_level(&node).await;
     cli_output(&http, &format!("sync add topic --to {} --data k/ --changes-only --tombstones", broker.url()));
     assert_eq!(syncs(&http).await[0].sink, Some(sink));
     http.put("k/1", "1").await;

@@ -8,7 +8,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::StreamExt as _;
 use quorate::client::{Builder, Client, Error, ReadOptions, WatchOptions, WriteOptions};
 use quorate::internals::api::{JwtKeys, JwtSettings};
-use quorate::internals::state::Level;
 use quorate::types::{Selector, UserName};
 use quorate::wire::{Code, NewTokenRequest, SetUserRequest, WatchMessage};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
@@ -40,16 +39,11 @@ async fn node_with_jwt() -> (support::TestNode, String) {
     let [issuer, audience, claim] = ["https://id.example", "quorate", "sub"].map(str::to_owned);
     let keys = JwtKeys::open(JwtSettings { keys: file.path().to_owned(), issuer, audience, claim }).unwrap();
     let node = support::single_node_with_jwt(keys).await;
-    raise_level(&node).await;
     let enabled = builder(&node).build().unwrap().enable_auth_as(&name("root@corp.example"), None).await;
     let root = enabled.unwrap().value.token;
     let rights = json!({ "rights": [{ "right": "read", "prefix": "app/" }, { "right": "write", "prefix": "app/" }] });
     assert_eq!(ask(&Http::new(&node.url), &format!("Bearer {root}"), "PUT", "/v1/auth/roles/app", rights).await.0, 200);
     (node, root)
-}
-
-async fn raise_level(node: &support::TestNode) {
-    node.node.raise_level(Level::CHECKED_APPLY, quorate::internals::clock::now() + PATIENCE).await.unwrap();
 }
 
 fn builder(node: &support::TestNode) -> Builder {
@@ -124,18 +118,12 @@ async fn an_unsupported_algorithm_is_not_reported_as_a_malformed_jwt() {
 }
 
 #[apply(current_thread_test!)]
-async fn an_identity_provider_user_name_is_rejected_until_the_operator_raises_the_format_level() {
-    let node = support::single_node_at_first_level().await;
+async fn a_user_name_may_be_that_of_an_identity_provider() {
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
     for (user, status) in [("ada", 200), ("a%20b", 400), ("a%zz", 400), ("a%FF", 400), ("claim:groups", 400)] {
         assert_eq!(http.send("PUT", &format!("/v1/auth/users/{user}"), &[], "{}").await.status(), status, "{user}");
-        assert_eq!(node.node.format_levels().level, Level::USERS);
     }
-    let refused = http.send("PUT", "/v1/auth/users/ada@corp.example", &[], "{}").await;
-    let (status, problem) = (refused.status(), refused.text().await.unwrap());
-    assert!(status == 409 && problem.contains("level raise"), "{problem}");
-    assert_eq!(node.node.format_levels().level, Level::USERS);
-    raise_level(&node).await;
     assert_eq!(http.send("PUT", "/v1/auth/users/ada@corp.example", &[], "{}").await.status(), 200);
     assert_eq!(http.get("/v1/auth/users/ada%40corp.example").await.status(), 200);
 }

@@ -70,15 +70,11 @@ async fn a_rejected_patch_changes_nothing() {
 }
 
 #[apply(current_thread_test!)]
-async fn the_commands_grant_and_revoke_once_the_format_level_allows_it() {
-    let node = support::single_node_at_first_level().await;
+async fn the_commands_grant_and_revoke() {
+    let node = support::single_node().await;
     let http = Http::new(&node.url);
     let run = |line: &str| cli_output(&http, line).trim().to_owned();
     run("auth role set app read:a/ write:a/");
-    let problem: Value = http.send("PATCH", ROLE, &[], "{}").await.json().await.unwrap();
-    assert_eq!(problem["reason"], "format_level_too_low");
-    let level = json!({ "level": 10 }).to_string();
-    assert_eq!(http.send("POST", "/v1/cluster/level", &[], level).await.status(), 200);
     assert_eq!(run("auth role grant app --key lock:k"), "app allows: read:a/ write:a/ --key lock:k");
     // This range equals the prefix.
     assert_eq!(run("auth role revoke app --range write:a/ a0"), "app allows: read:a/ --key lock:k");

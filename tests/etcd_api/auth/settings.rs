@@ -109,22 +109,6 @@ async fn the_member_that_receives_a_request_decides_on_short_passwords_and_share
     enable(client).await.unwrap();
 }
 
-#[apply(one_worker_test!)]
-async fn below_format_level_10_an_empty_password_does_not_lock_out_root() {
-    let mut like_etcd = EtcdConfig::default();
-    like_etcd.short_passwords = true;
-    let node = support::single_node_at_first_level_with_etcd(like_etcd).await;
-    node.node.raise_level(Level::CHECKED_APPLY, Node::deadline_in(PATIENCE)).await.unwrap();
-    let client = &connect(&node.url);
-    add_user(client, "root", PASSWORD).await.unwrap();
-    grant_role(client, "root", "root").await.unwrap();
-    enable(client).await.unwrap();
-    let root = &signed_in(client, "root").await;
-    let change = pb::AuthUserChangePasswordRequest { name: "root".into(), ..Default::default() };
-    assert!(call!(root, "UserChangePassword", change).unwrap_err().message().contains("needs level 10"));
-    token(client, "root", PASSWORD).await.unwrap();
-}
-
 #[apply(long_tier!)]
 #[apply(one_worker_test!)]
 async fn with_stale_permissions_the_last_member_serves_serializable_reads_and_snapshots_to_authorized_users() {

@@ -3,12 +3,11 @@
 use futures::{StreamExt, stream};
 use quorate::internals::etcd_proto::etcdserverpb as pb;
 use quorate::internals::etcd_proto::etcdserverpb::alarm_request::AlarmAction;
-use quorate::internals::node::{Node, WriteError};
+use quorate::internals::node::Node;
 use quorate::internals::raft::Timers;
-use quorate::internals::state::{Level, Principal, Rejection, Txn, TxnOp};
+use quorate::internals::state::Level;
 use quorate::server::EtcdConfig;
 use quorate::types::limits::TXN_KEYS_MAX;
-use quorate::types::{Key, LeaseId};
 
 use super::*;
 use crate::etcd_api::cluster::{eventually, eventually_within};
@@ -77,18 +76,6 @@ async fn the_largest_value_is_replicated_watched_snapshotted_mirrored_and_return
 
     let deleted = delete(&client, DeleteRangeRequest { prev_kv: true, ..delete_of("k/a", "") }).await.unwrap();
     assert!(deleted.prev_kvs[0].value == value);
-}
-
-/// An earlier release could not receive the largest entries, so a rejection by `apply` would be too late.
-#[apply(one_worker_test!)]
-async fn a_large_write_is_not_proposed_below_its_format_level() {
-    let node = support::single_node_at_first_level().await;
-    for (puts, bytes) in [(1_025, 1), (1, 17 * MIB), (32, MIB)] {
-        let put = TxnOp::Put { key: Key::new("k").unwrap(), value: vec![0; bytes].into(), lease: LeaseId::ZERO };
-        let txn = Txn { success: vec![put; puts], ..Txn::default() };
-        let outcome = node.node.write(txn, Principal::Anonymous, None, Node::deadline_in(PATIENCE)).await;
-        assert!(matches!(outcome, Err(WriteError::Rejected(Rejection::LevelTooLow { .. }))), "{outcome:?}");
-    }
 }
 
 #[apply(long_tier!)]

@@ -1,9 +1,8 @@
 //! No effect and no disclosure without permission.
 //!
 //! Guarantees: every committed change of users, of users' keys and every pause of a sync must match an open request
-//! that the model (`permissions`) authorizes. From format level 9 on that is judged at the command's position in the
-//! log. Below it, an admin request must be authorized at some point after its body was sent, and a write of keys needs
-//! its user's permission at its position and a token that was valid at some point after the body was sent. A read must
+//! that the model (`permissions`) authorizes. That is judged at the command's position in the log. No command is applied
+//! below the lowest served format level. A read must
 //! be authorized at some point that is no older than its consistency level allows, and no older than the data that it
 //! returns. Only a session token that was used in time is extended. A user's command on a lease follows the rules that
 //! the command asks for. Leaves out: the creation of tokens, which the operator issues.
@@ -70,11 +69,10 @@ struct Open {
     body: Option<Moment>,
 }
 
-/// The permissions and the format level after `entries` log entries.
+/// The permissions after `entries` log entries.
 #[derive(Clone, Default)]
 struct Version {
     entries: u64,
-    level: Level,
     permissions: Permissions,
 }
 
@@ -179,18 +177,8 @@ impl Access {
     }
 
     /// Whether a request may have its effect now, by a command that was proposed at this wall time.
-    fn may_take_effect(&self, Open { request, head, body }: &Open, proposed_at: u64) -> bool {
-        let Some(body) = body else { return false };
-        let (credential, now, wall) = (request.credential.as_ref(), self.permissions(), WALL_BEGIN + body.step);
-        if self.since(head.applied)[0].level >= Level::CHECKED_APPLY {
-            return now.allows(credential, &request.need, proposed_at);
-        }
-        if !matches!(request.need, Need::Keys(..)) {
-            return self.is_allowed_since(body.committed, request, wall);
-        }
-        let was_accepted =
-            self.since(body.committed).iter().any(|version| version.permissions.accepts(credential, wall));
-        !now.is_enabled() || (was_accepted && now.allows_user(credential, &request.need))
+    fn may_take_effect(&self, Open { request, body, .. }: &Open, proposed_at: u64) -> bool {
+        body.is_some() && self.permissions().allows(request.credential.as_ref(), &request.need, proposed_at)
     }
 
     fn check_extension(&mut self, command: &Command) -> Result<(), Violation> {
@@ -251,6 +239,9 @@ impl Access {
     pub(super) fn accepted(&mut self, accepted: &Accepted) -> Result<(), Violation> {
         let Accepted { index, command, revision, level, .. } = accepted;
         let (entries, proposed_at) = (index + 1, command.proposed_at.get());
+        if *level < Level::LOWEST_SERVED {
+            return Err(Violation::new(NO_EFFECT, format!("entry {index} has {command:?} at level {level}")));
+        }
         self.check_extension(command)?;
         self.check_lease_use(command)?;
         let has_written = !self.revisions.contains_key(&revision.get());
@@ -276,14 +267,10 @@ impl Access {
                 self.values.insert(value, entries);
             }
         }
-        let mut next = match &command.operation {
-            Operation::Users(_) | Operation::Raise(_) => Version { entries, level: *level, ..self.newest().clone() },
-            _ => return Ok(()),
-        };
-        if let Operation::Users(change) = &command.operation {
-            next.permissions.change(change);
-            self.events.changes += 1;
-        }
+        let Operation::Users(change) = &command.operation else { return Ok(()) };
+        let mut next = Version { entries, ..self.newest().clone() };
+        next.permissions.change(change);
+        self.events.changes += 1;
         self.versions.push(next);
         Ok(())
     }

@@ -1,11 +1,10 @@
 //! Directed runs with transactions of more than 1,024 operations. The invariants compare each replica and each response
 //! with the reference.
 
-use quorate::internals::state::Level;
 use quorate::types::limits::TXN_OPERATIONS_MAX;
 
 use super::{READY, Scenario};
-use crate::sim::plan::{Access, Fault, Plan};
+use crate::sim::plan::{Fault, Plan};
 use crate::sim::run_through;
 
 const OPERATIONS: usize = TXN_OPERATIONS_MAX + 1;
@@ -20,16 +19,4 @@ fn large_transactions_are_applied_once_across_a_snapshot_and_a_power_cut_of_the_
     assert!(measures.elections_in(cut..end) > 0);
     assert!(measures.writes.iter().any(|write| write.answered < cut));
     assert!(measures.writes.iter().any(|write| write.sent > cut));
-}
-
-#[apply(long_tier!)]
-#[apply(concurrent_test!)]
-fn no_large_transaction_is_applied_at_format_level_9() {
-    let writes = |writer_operations| {
-        let access = Some(Access { level: Level::CHECKED_APPLY, upgrade_at: None });
-        let plan = Scenario::far(3, &[1], &[]).plan(READY + 100, Vec::new());
-        run_through(&Plan { access, writer_operations, ..plan }).measures.writes.len()
-    };
-    assert!(writes(TXN_OPERATIONS_MAX) > 0);
-    assert_eq!(writes(OPERATIONS), 0);
 }

@@ -1,13 +1,11 @@
 //! Directed runs for local reads. The invariants reject a stale read.
 
-use quorate::internals::state::Level;
-
 use super::{READY, RTT, Scenario};
 use crate::sim::episodes::{Schedule, resets, slow_disks};
 use crate::sim::geography::{RATE_MAX, TRUE_RATE};
 use crate::sim::measures::{Measures, latency};
 use crate::sim::network::MachineIndex;
-use crate::sim::plan::{Access, Fault, MACHINES, Plan};
+use crate::sim::plan::{Fault, MACHINES, Plan};
 use crate::sim::run_through;
 
 /// By this step, the transfer to machine 0 has outwaited the first grants, and the readers have new ones.
@@ -177,12 +175,8 @@ fn a_planned_restart_of_a_reader_stalls_no_write() {
 
 #[apply(long_tier!)]
 #[apply(concurrent_test!)]
-fn reads_take_the_round_trip_without_read_leases_or_at_format_level_9() {
-    let scenario = || Scenario::far(3, &[0], &[1]).with_local_reads();
-    let access = Some(Access { level: Level::CHECKED_APPLY, upgrade_at: None });
-    let old = Plan { access, ..scenario().plan(GRANTED, Vec::new()) };
-    for plan in [old, scenario().without_leases().plan(GRANTED, Vec::new())] {
-        let measures = run_through(&plan).measures;
-        assert!(measures.reads.len() >= 5 && measures.fast_paths.local_reads == 0);
-    }
+fn reads_take_the_round_trip_without_read_leases() {
+    let plan = Scenario::far(3, &[0], &[1]).with_local_reads().without_leases().plan(GRANTED, Vec::new());
+    let measures = run_through(&plan).measures;
+    assert!(measures.reads.len() >= 5 && measures.fast_paths.local_reads == 0);
 }

@@ -12,14 +12,13 @@ use crate::node::peer_call::{MessageType, PeerRequest};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
 
-/// The newest level if all other members support it. Otherwise the first, so that every member can be downgraded.
+/// The newest level that all members support. Fails while a member runs an outdated release.
 pub(super) async fn determine(transport: &dyn Transport, others: &[(&String, &String)]) -> Result<Level, String> {
     let mut calls = Vec::new();
     for (name, address) in others {
         calls.push(supported_level(transport, name, address));
     }
-    let is_supported = try_join_all(calls).await?.into_iter().all(|level| level >= Level::NEWEST);
-    Ok(if is_supported { Level::NEWEST } else { Level::FIRST })
+    Ok(try_join_all(calls).await?.into_iter().fold(Level::NEWEST, Level::min))
 }
 
 /// Sends the probe of `cluster::probes`, which every release answers before it has an identity.
@@ -27,7 +26,10 @@ async fn supported_level(transport: &dyn Transport, name: &str, address: &str) -
     let probe = MessageType::Probe.encode(&[0_u8; 8]);
     let reply = transport.ask_anybody(address, Channel::Control, probe, clock::now() + CALL_TIMEOUT).await;
     let reply = reply.map_err(|error| format!("{name} at {address}: {error}"))?;
-    Ok(MessageType::Probe.decode::<([u8; 8], Level)>(&reply).map_or(Level::FIRST, |((_, level), _)| level))
+    match MessageType::Probe.decode::<([u8; 8], Level)>(&reply) {
+        Ok(((_, level), _)) if level >= Level::LOWEST_SERVED => Ok(level),
+        _ => Err(format!("{name} at {address}: it runs a release before 0.4.0; upgrade it")),
+    }
 }
 
 /// Assigns an identity and the initial level to the node at `address`, as one of the `members`.
@@ -44,7 +46,7 @@ pub(super) async fn assign(
     Request::decode_response(&reply.map_err(|error| error.to_string())?).map_err(describe_decode_error)
 }
 
-/// The level after a [`Request::Adopt`]. Earlier releases send none.
+/// The level after a [`Request::Adopt`]. A join has none.
 pub(super) fn read(message: &[u8]) -> Level {
     Request::TYPE.decode::<(Request, Level)>(message).map_or(Level::FIRST, |((_, level), _)| level)
 }

@@ -340,6 +340,11 @@ impl LocalIdentity {
                 ),
                 Err(error) => Response::Refused(error.to_string()),
             },
+            Ok(((), Request::Adopt(Identity { id, .. })))
+                if id.get() <= FIRST_IDS && initial_level::read(request) < Level::LOWEST_SERVED =>
+            {
+                Response::Refused("an initial member runs a release before 0.4.0; upgrade it".into())
+            }
             Ok(((), Request::Adopt(identity))) => {
                 let members = initial_level::read_members(request);
                 let adopted = self.adopt_at(identity, initial_level::read(request), members.as_ref());

@@ -51,6 +51,9 @@ struct Handler {
 
 impl PeerHandler for Handler {
     fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        if MessageType::of(&request) == Some(MessageType::Probe) {
+            return Box::pin(std::future::ready(Some(MessageType::Probe.encode(&([0_u8; 8], Level::NEWEST)))));
+        }
         let adopts = matches!(Request::decode(&request), Ok(((), Request::Adopt(_))));
         let answer = if adopts && self.refuses_identities { None } else { self.local.handle(&request) };
         Box::pin(std::future::ready(answer))
@@ -142,21 +145,44 @@ async fn every_start_order_bootstraps_one_cluster() {
 }
 
 #[tokio::test]
-async fn a_repeated_bootstrap_with_an_older_member_lowers_the_initial_level() {
+async fn no_identity_is_assigned_or_taken_while_an_initial_member_is_outdated() {
+    /// Echoes a probe, like the first release.
+    struct FirstRelease(Arc<LocalIdentity>);
+
+    impl PeerHandler for FirstRelease {
+        fn handle(&self, _channel: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+            let is_probe = MessageType::of(&request) == Some(MessageType::Probe);
+            Box::pin(std::future::ready(if is_probe { Some(request) } else { self.0.handle(&request) }))
+        }
+    }
+
     let network = Network::new();
     let nodes = NAMES.map(TestMember::new);
     let locals: Vec<_> = nodes.iter().map(|node| node.start(&network)).collect();
-    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
-    locals[1].adopt_at(identity.clone(), Level::NEWEST, None).unwrap();
-    assert_eq!(locals[1].directory().level(), Level::NEWEST);
-    // `Handler` reports no level, like the first release.
-    run(&locals[0], &network).await.unwrap();
-    assert!(locals.iter().all(|local| local.directory().level() == Level::FIRST));
+    network.serve(&address("c"), Arc::new(FirstRelease(locals[2].clone())));
+    let transport: Arc<dyn Transport> = Arc::new(network.endpoint("a:1"));
+    let waiting = try_bootstrap(&locals[0], &transport, &first_members()).await.err().unwrap();
+    assert_eq!(waiting, "c at c:1: it runs a release before 0.4.0; upgrade it");
 
-    locals[1].set_initialized(true);
-    locals[1].mark_level(Level::NEWEST).unwrap();
-    locals[1].adopt(identity).unwrap();
-    assert_eq!(locals[1].directory().level(), Level::NEWEST, "a late request must not lower the level of a log");
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
+    let response = initial_level::assign(&*transport, "b:1", identity, Level::new(11), &first_members()).await;
+    assert!(matches!(response, Ok(Response::Refused(why)) if why.contains("a release before 0.4.0")));
+    assert!(locals.iter().all(|local| local.identity().is_none()));
+}
+
+#[test]
+fn a_repeated_bootstrap_lowers_the_initial_level_until_the_member_has_an_entry() {
+    let node = TestMember::new("b");
+    let local = node.start(&Network::new());
+    let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(2), name: "b".into(), has_log: false };
+    for level in [Level::NEWEST, Level::FIRST] {
+        local.adopt_at(identity.clone(), level, None).unwrap();
+        assert_eq!(local.directory().level(), level);
+    }
+    local.set_initialized(true);
+    local.mark_level(Level::NEWEST).unwrap();
+    local.adopt(identity).unwrap();
+    assert_eq!(local.directory().level(), Level::NEWEST, "a late request must not lower the level of a log");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Data written by 0.3.0 opens intact: format level 11, a lineage, and what only etcd's API stores.
 //!
-//! `scripts/make-fixtures` made `tests/fixtures/*-0.3.0.tar.gz` with that program.
+//! That program made `tests/fixtures/*-0.3.0.tar.gz`.
 
 use std::fs;
 

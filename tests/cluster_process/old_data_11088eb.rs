@@ -1,8 +1,7 @@
 //! Data written by commit 11088eb opens intact, and is raised to the lowest served format level.
 //!
-//! `scripts/make-fixtures` made `tests/fixtures/*-11088eb.tar.gz` with that program, and recorded its answers beside
-//! each data directory. Leaves out: members of both versions in one cluster, and syncs that reach their other end (both
-//! in `tests/manual/scenes/all-on.sh`).
+//! That program made `tests/fixtures/*-11088eb.tar.gz`, and its answers are recorded beside each data directory. Leaves
+//! out: syncs that reach their other end (in `tests/manual/scenes/all-on.sh`).
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Data written by 0.2.0 at format level 9 opens intact, and is raised to the lowest served format level.
 //!
-//! `scripts/make-fixtures` made `tests/fixtures/claims-49956c25.tar.gz` with that program. Its log has transactions in
-//! which a user without the `read` permission reads other users' lock claims, and writes depending on what was read.
+//! That program made `tests/fixtures/claims-49956c25.tar.gz`. Its log has transactions in which a user without the
+//! `read` permission reads other users' lock claims, and writes depending on what was read.
 
 use std::fs;
 

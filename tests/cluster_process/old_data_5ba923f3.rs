@@ -1,6 +1,6 @@
 //! Data written by commit 5ba923f3 opens intact: format level 10, rows in pages, and snapshots that share value files.
 //!
-//! `scripts/make-fixtures` made `tests/fixtures/*-5ba923f3.tar.gz` with that program.
+//! That program made `tests/fixtures/*-5ba923f3.tar.gz`.
 
 use std::fs;
 

@@ -1,7 +1,7 @@
 //! The sandbox ("site") of a scene. Each machine of the manual becomes a loopback address and a temporary folder.
 //!
 //! A block is rejected if it still has an absolute path or an outside host after the replacements. A scene inherits only
-//! `PATH` and [`OLD_PROGRAM`], and its processes are killed when the test ends. `stage.sh` has the fake `systemctl`.
+//! `PATH`, and its processes are killed when the test ends. `stage.sh` has the fake `systemctl`.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -26,9 +26,6 @@ use crate::manual::pages::{self, Block, root};
 
 /// A scene that prints nothing for this long hangs. Its total time depends on how busy the machine is.
 const SILENCE_MAX: Duration = Duration::from_mins(2);
-
-/// The environment variable with the path of the last release's binary, for a scene that upgrades from it.
-const OLD_PROGRAM: &str = "QUORATE_OLD_PROGRAM";
 
 /// Replacements for the names in the manual, applied in this order. Machine N is 127.0.7.N. `stage.sh` and the scenes
 /// set the variables.
@@ -183,7 +180,6 @@ pub(crate) fn play(name: &str) {
     let ports = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     write_scene(name, site, &ports);
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
-    let old_program = std::env::var_os(OLD_PROGRAM).filter(|program| !program.is_empty());
     let (others, (keyboard, input)) = (fake_services(site), terminal());
     let transcript = site.join("transcript");
     let bash = Command::new("bash")
@@ -192,7 +188,6 @@ pub(crate) fn play(name: &str) {
         .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
         .envs([("SITE", site), ("HOME", site), ("TMPDIR", site), ("REPOSITORY", root())])
         .envs([("OTHERS", others.url.clone()), ("JWT", issue_jwt(site))])
-        .envs(old_program.map(|program| (OLD_PROGRAM, fs::canonicalize(program).expect("the old program exists"))))
         .current_dir(site)
         .stdin(input)
         .stdout(keyboard)

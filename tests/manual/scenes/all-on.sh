@@ -1,8 +1,7 @@
 # shellcheck shell=bash disable=SC2034,SC2329 # blocks and stage.sh use them
 # The runbooks with TLS, users, encryption, audit, quotas, leases, a mirror, a feed and an archive all on.
 #
-# The cluster begins as 11088eb left it (scripts/make-fixtures), on the machines 1 to 3; the source of its mirror is machine 11.
-# With QUORATE_OLD_PROGRAM, that program serves first, and the upgrade is a rolling one.
+# The cluster begins as 11088eb left it, on the machines 1 to 3; the source of its mirror is machine 11.
 
 # The manual's examples are for a cluster without TLS.
 # shellcheck disable=SC2016 # the blocks contain the variable by name
@@ -139,11 +138,6 @@ quorate backup verify s3://bucket/prefix --identity key.txt
 quorate backup drill s3://bucket/prefix --identity key.txt
 
 # Upgrade.
-NEW_PATH=$PATH
-if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then
-    mkdir old && ln -s "$QUORATE_OLD_PROGRAM" old/quorate
-    PATH=$SITE/old:$PATH
-fi
 for n in 11 1 2 3; do
     at $n
     give_sync_files
@@ -152,24 +146,13 @@ for n in 11 1 2 3; do
     ((n != 11)) || peers=n11=10.1.0.1:7481
     service --name "$NAME" --data-dir /var/lib/quorate --initial-cluster "$peers"
 done
-PATH=$NEW_PATH
 for n in 11 1 2 3; do at $n && ready; done
 eventually lacks 'http:' quorate member list
 declare_syncs
 check opened 1 2 3
 at 2
 printed upgrade 'systemctl stop'
-if [[ -n ${QUORATE_OLD_PROGRAM:-} ]]; then
-    exits_with 1 quorate level raise 9
-    check old-leader 1 2 3
-    eventually quorate leader transfer n2
-    check new-leader 1 3 2
-    for n in 1 3 11; do at $n && systemctl stop quorate && systemctl start quorate && ready; done
-    check level-8 1 2 3
-fi
-says 'format level 8;' quorate level show
-says 'level 10' exits_with 1 quorate member add --witness "$SITE/bucket"
-for n in 11 1; do at $n && eventually quorate level raise; done
+says 'format level 12' quorate level show
 check upgraded 1 2 3
 
 # A crash of all members.

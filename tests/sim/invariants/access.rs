@@ -1,11 +1,11 @@
 //! No effect and no disclosure without permission.
 //!
 //! Guarantees: every committed change of users, of users' keys and every pause of a sync must match an open request
-//! that the model (`permissions`) authorizes. That is judged at the command's position in the log. No command is applied
-//! below the lowest served format level. A read must
-//! be authorized at some point that is no older than its consistency level allows, and no older than the data that it
-//! returns. Only a session token that was used in time is extended. A user's command on a lease follows the rules that
-//! the command asks for. Leaves out: the creation of tokens, which the operator issues.
+//! that the model (`permissions`) authorizes, at the command's position in the log. No command is applied below the
+//! lowest served format level. A read must be authorized at some point that is no older than its consistency level
+//! allows, and no older than the data that it returns. Only a session token that was used in time is extended. A user's
+//! command on a lease follows the rules that the command asks for. Leaves out: the creation of tokens, which the
+//! operator issues.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -127,7 +127,7 @@ impl Request {
             None => Survivor::open(&self.data_dir, LogConfig::default()).await,
             Some(file) => {
                 let path = &snapshot.insert(ReadableSnapshot::open(file, None, observer).await?).path;
-                Survivor::open_file_with(path, &self.data_dir, LogConfig::default(), follows_at_once).await
+                Survivor::open_file(path, &self.data_dir, LogConfig::default(), follows_at_once).await
             }
         };
         let mut survivor = match opened {

@@ -81,24 +81,11 @@ pub fn serve(
     shutdown: CancellationToken,
     tracker: &TaskTracker,
 ) {
-    serve_with(None, listener, handler, limits, metrics, shutdown, tracker);
-}
-
-/// Like [`serve`], with TLS if `tls` is set.
-pub fn serve_with(
-    tls: Option<NodeTls>,
-    listener: TcpListener,
-    handler: Arc<dyn PeerHandler>,
-    limits: ListenerLimits,
-    metrics: TransportMetrics,
-    shutdown: CancellationToken,
-    tracker: &TaskTracker,
-) {
     let tasks = Tasks::new(tracker.clone(), shutdown, Supervisor::default());
-    serve_all(tls, listener.into(), handler, limits, metrics, &tasks);
+    serve_all(None, listener.into(), handler, limits, metrics, &tasks);
 }
 
-/// Like [`serve_with`], on several sockets.
+/// Like [`serve`], on several sockets, and with TLS if `tls` is set.
 pub(crate) fn serve_all(
     tls: Option<NodeTls>,
     listeners: Listeners,

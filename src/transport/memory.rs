@@ -19,7 +19,7 @@ use crate::clock::{self, Instant};
 
 /// An in-process network. Clones share its state.
 #[derive(Clone, Default)]
-pub struct Network {
+pub(crate) struct Network {
     state: Arc<Mutex<NetworkState>>,
 }
 
@@ -47,25 +47,25 @@ struct Link {
 impl Network {
     /// A network without members, faults or delays.
     #[must_use]
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// The transport with which the member at `address` makes calls.
     #[must_use]
-    pub fn endpoint(&self, address: &str) -> MemoryTransport {
+    pub(crate) fn endpoint(&self, address: &str) -> MemoryTransport {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
     }
 
     /// Serves calls to `address` with `handler`, replacing any earlier handler.
-    pub fn serve(&self, address: &str, handler: Arc<dyn PeerHandler>) {
+    pub(crate) fn serve(&self, address: &str, handler: Arc<dyn PeerHandler>) {
         self.stop(address);
         let served = Endpoint { handler, stopped: CancellationToken::new() };
         self.state.lock().served.insert(address.to_owned(), served);
     }
 
     /// Stops the member at `address`. Its running requests are cancelled, and new calls fail as unreachable.
-    pub fn stop(&self, address: &str) {
+    pub(crate) fn stop(&self, address: &str) {
         if let Some(served) = self.state.lock().served.remove(address) {
             served.stopped.cancel();
         }
@@ -73,17 +73,17 @@ impl Network {
 
     /// Cuts the link from `from` to `to`. Requests in that direction fail as unreachable. Responses in that direction
     /// are lost silently, so their calls time out.
-    pub fn cut(&self, from: &str, to: &str) {
+    pub(crate) fn cut(&self, from: &str, to: &str) {
         self.link(from, to, |link| link.cut = true);
     }
 
     /// Restores the link from `from` to `to`.
-    pub fn heal(&self, from: &str, to: &str) {
+    pub(crate) fn heal(&self, from: &str, to: &str) {
         self.link(from, to, |link| link.cut = false);
     }
 
     /// Cuts all links between two groups.
-    pub fn partition(&self, left: &[&str], right: &[&str]) {
+    pub(crate) fn partition(&self, left: &[&str], right: &[&str]) {
         for (one, other) in left.iter().flat_map(|one| right.iter().map(move |other| (one, other))) {
             self.cut(one, other);
             self.cut(other, one);
@@ -91,17 +91,17 @@ impl Network {
     }
 
     /// Removes all faults and delays.
-    pub fn heal_all(&self) {
+    pub(crate) fn heal_all(&self) {
         self.state.lock().links.clear();
     }
 
     /// Delays all later messages from `from` to `to`.
-    pub fn delay(&self, from: &str, to: &str, delay: Duration) {
+    pub(crate) fn delay(&self, from: &str, to: &str, delay: Duration) {
         self.link(from, to, |link| link.delay = delay);
     }
 
     /// Drops the next `count` responses from `to` to `from` after the handler has run, as if the connection broke.
-    pub fn drop_answers(&self, from: &str, to: &str, count: u32) {
+    pub(crate) fn drop_answers(&self, from: &str, to: &str, count: u32) {
         self.link(from, to, |link| link.answers_to_drop = count);
     }
 
@@ -137,7 +137,7 @@ impl Network {
 
 /// One member's end of a [`Network`].
 #[derive(Clone)]
-pub struct MemoryTransport {
+pub(crate) struct MemoryTransport {
     network: Network,
     address: String,
 }

@@ -4,7 +4,7 @@
 //! A response always belongs to its call. A call ends by its deadline. A heartbeat never waits for a snapshot. Message
 //! contents, authorization and retries are up to `raft`.
 //!
-//! [`tcp`] is the client and [`listener`] the server. [`memory`] replaces both in tests and simulations. A connection
+//! [`tcp`] is the client and [`listener`] the server. `memory` replaces both in unit tests. A connection
 //! starts with a handshake, followed by request and response frames. A pipe sends requests without waiting for
 //! responses; the listener still handles them one at a time.
 
@@ -12,7 +12,8 @@ mod dial;
 mod frames;
 mod handshake;
 pub mod listener;
-pub mod memory;
+#[cfg(test)]
+pub(crate) mod memory;
 pub mod metrics;
 mod pipe;
 mod pool;
@@ -39,7 +40,7 @@ const ABANDONED: &str = "it stopped responding";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Channel {
-    /// Heartbeats, ReadIndex requests and echoes: small and urgent. Their round trips are measured.
+    /// Heartbeats, ReadIndex requests and periodic probes: small and urgent. Their round trips are measured.
     Heartbeat = 1,
     /// Log replication.
     Append = 2,

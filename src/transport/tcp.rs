@@ -175,8 +175,8 @@ impl TcpTransport {
 
     /// Sets how long opening a connection may take, hello included; 3 s by default, 6 s with TLS. A call's deadline
     /// still bounds it.
-    #[must_use]
-    pub fn with_connect_timeout(mut self, connect_timeout: Duration) -> Self {
+    #[cfg(test)]
+    pub(super) fn with_connect_timeout(mut self, connect_timeout: Duration) -> Self {
         self.connect_timeout = Some(connect_timeout);
         self
     }
@@ -243,26 +243,12 @@ impl TcpTransport {
         Dialer { outdated: Some(Arc::clone(&self.outdated)), ..self.dialer(address, channel, tls) }
     }
 
-    /// The smoothed round-trip time of heartbeats to a peer; `None` before the first response. It includes the peer's
-    /// processing time, but not the time to connect.
-    #[must_use]
-    pub fn rtt(&self, peer: &str) -> Option<Duration> {
-        let nanos = self.peers.read().get(peer)?.rtt_nanos.load(Ordering::Relaxed);
-        (nanos > 0).then(|| Duration::from_nanos(nanos))
-    }
-
-    /// When a peer last answered a call on any channel.
-    #[must_use]
-    pub fn last_ok(&self, peer: &str) -> Option<Instant> {
-        let nanos = self.peers.read().get(peer)?.last_ok_nanos.load(Ordering::Relaxed);
-        (nanos > 0).then(|| self.epoch + Duration::from_nanos(nanos))
-    }
-
-    /// Closes the idle connections to a former member and drops its metrics.
-    pub fn forget(&self, peer: &str) {
+    #[cfg(test)]
+    pub(super) fn forget(&self, peer: &str) {
         self.remove_peer(&mut self.peers.write(), peer);
     }
 
+    /// Closes the idle connections to a peer and drops its metrics.
     fn remove_peer(&self, peers: &mut HashMap<String, Arc<Peer>>, address: &str) {
         if let Some(peer) = peers.remove(address) {
             peer.round_trip.detach();
@@ -621,12 +607,15 @@ impl Transport for TcpTransport {
         Box::pin(self.open_pipe((peer, channel, Connection::Fresh), deadline))
     }
 
+    /// That of heartbeats, smoothed. It includes the peer's processing time, but not the time to connect.
     fn rtt(&self, peer: &str) -> Option<Duration> {
-        Self::rtt(self, peer)
+        let nanos = self.peers.read().get(peer)?.rtt_nanos.load(Ordering::Relaxed);
+        (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
     fn last_ok(&self, peer: &str) -> Option<Instant> {
-        Self::last_ok(self, peer)
+        let nanos = self.peers.read().get(peer)?.last_ok_nanos.load(Ordering::Relaxed);
+        (nanos > 0).then(|| self.epoch + Duration::from_nanos(nanos))
     }
 
     fn expect(&self, members: HashMap<String, String>) {

@@ -1,6 +1,4 @@
 //! The dry run of a leadership transfer: the checks of a transfer, on the leader's view of the cluster.
-//!
-//! It sends no transfer request, so it is safe with a leader of any release.
 
 use super::leader_transfer::{TransferError, eligible};
 use crate::node::status::{ClusterStatus, MemberStatus};

@@ -96,7 +96,7 @@ impl ViewHandler {
     }
 
     /// Returns `None` if the message is malformed or not addressed to this node. A quarantined member does not answer
-    /// either, so that no leader, of whatever release, transfers the leadership to it.
+    /// either, so that no leader transfers the leadership to it.
     pub(in crate::node) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         self.peers.accept::<ViewRequest>(message)?;
         (!self.peers.raft.integrity().is_out_of_service())

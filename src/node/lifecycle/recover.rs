@@ -192,17 +192,10 @@ impl Survivor {
         })))
     }
 
-    /// Reads a whole snapshot file, to recover from it into an empty or new directory.
-    ///
-    /// # Errors
-    /// [`RecoverError`]. Nothing is changed, except that the directory may have been created.
-    pub async fn open_file(file: &Path, data_dir: &Path, log: LogConfig) -> Result<RecoverySource, RecoverError> {
-        Self::open_file_with(file, data_dir, log, false).await
-    }
-
-    /// Like [`Self::open_file`]. If the recovery `follows_at_once`, only the header is read here, and the recovery
-    /// verifies the rest.
-    pub(crate) async fn open_file_with(
+    /// Reads a snapshot file, to recover from it into an empty or new directory. If the recovery `follows_at_once`, only
+    /// the header is read here, and the recovery verifies the rest. A failure changes nothing, except that the directory
+    /// may have been created.
+    pub(crate) async fn open_file(
         file: &Path,
         data_dir: &Path,
         log: LogConfig,
@@ -298,14 +291,6 @@ impl Survivor {
         let (founder, made, swap) = self.prepare(options).await?;
         swap.finish()?;
         Ok(NewCluster { founder, made: Some(made), aside: old_data_folder(&swap) })
-    }
-
-    /// The earlier name of [`Self::recover`].
-    ///
-    /// # Errors
-    /// As [`Self::recover`].
-    pub async fn refound(&self, options: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        self.recover(options).await
     }
 
     /// Builds the new data without touching the old.

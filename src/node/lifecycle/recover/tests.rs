@@ -234,7 +234,7 @@ async fn a_salvage_that_was_killed_during_its_swap_still_knows_the_deleted_keys(
     let dir = store_dir().unwrap();
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };
-    let open = async || Survivor::open_file(&file, dir.path(), LogConfig::default()).await.unwrap();
+    let open = async || Survivor::open_file(&file, dir.path(), LogConfig::default(), false).await.unwrap();
     let RecoverySource::Survivor(survivor) = open().await else { panic!("expected no unfinished swap") };
     let deleted_keys = vec![crate::types::Key::new(&b"lost/\xFF"[..]).unwrap()];
     let recovery = PendingRecovery::begin(&survivor, &wanted).unwrap();
@@ -256,7 +256,7 @@ async fn a_snapshot_file_becomes_a_cluster_in_an_empty_directory_only() {
     let file = snapshot(files.path(), OLD, 9, 3).path().to_owned();
     let dir = parent.path().join("new");
     let wanted = RecoverOptions { name: "n7".into(), peer_addr: Some("n7:1".into()), ..options() };
-    let open = async |dir: &Path| Survivor::open_file(&file, dir, LogConfig::default()).await;
+    let open = async |dir: &Path| Survivor::open_file(&file, dir, LogConfig::default(), false).await;
     let RecoverySource::Survivor(survivor) = open(&dir).await.unwrap() else { panic!("expected no unfinished swap") };
     // The crash comes before the first step of the swap. The second attempt finds the new data complete.
     let (founder, ..) = survivor.prepare(&wanted).await.unwrap();

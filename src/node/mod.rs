@@ -51,10 +51,10 @@ pub(crate) use changes::{ChangeFormat, EncodedChanges, EncodedPart, FormatSlot, 
 pub(crate) use cluster::description::ListedMember;
 pub(crate) use cluster::description::{MemberState, NodeDescription, describe_node};
 pub use cluster::format_level::FormatLevels;
+pub(crate) use cluster::leader_transfer::TransferPreview;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub(crate) use cluster::security::SecuritySettings;
-pub(crate) use cluster::transfer_preview::TransferPreview;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, Identity};
 pub use datadir::error::DirectoryError;

@@ -13,5 +13,4 @@ pub(super) mod resumption_check;
 pub(super) mod security;
 pub(super) mod split_guard;
 mod step_down;
-pub(super) mod transfer_preview;
 pub(super) mod view;

@@ -18,7 +18,6 @@ mod search;
 pub(super) mod search_state;
 mod start;
 pub(super) mod start_error;
-mod stores;
 pub(super) mod survey;
 mod takeover;
 

@@ -56,8 +56,6 @@ impl Level {
     pub const CHECKED_APPLY: Self = Self(9);
     /// The first level whose `apply` lets a caller without the `read` permission read only their own lock claims.
     pub const OWN_CLAIMS: Self = Self(10);
-    /// The first level at which every member answers the requests that confirm data for an archive or a mirror.
-    pub(crate) const CONFIRMATIONS: Self = Self(10);
     /// The first level whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
     /// The first level at which promoting a mirror keeps TTLs above 90 days, and takes the next revision from the clock
@@ -76,12 +74,6 @@ impl Level {
     pub(crate) const SMALL_REVOCATIONS: Self = Self(10);
     /// The first level whose local snapshots may refer to value files.
     pub(crate) const SHARED_SNAPSHOTS: Self = Self(10);
-    /// Followers ask for grants to serve local reads, and flush notices name those readers.
-    pub(crate) const LOCAL_READS: Self = Self(10);
-    /// The first level whose membership can have a witness.
-    pub(crate) const WITNESS: Self = Self(10);
-    /// A member that supports this level exchanges its recent events with the others.
-    pub(crate) const EVENTS: Self = Self(10);
     /// The first level that can compare the revision at which a key was deleted.
     pub(crate) const UNCHANGED_GUARDS: Self = Self(10);
     /// The first level at which every member can restore a snapshot in etcd's format.
@@ -100,13 +92,11 @@ impl Level {
     pub const NEWEST: Self = Self(12);
 
     /// Wraps a plain number.
-    #[must_use]
     pub const fn new(level: u8) -> Self {
         Self(level)
     }
 
     /// The plain number.
-    #[must_use]
     pub const fn get(self) -> u8 {
         self.0
     }

@@ -691,7 +691,11 @@ mod tests {
     fn a_guard_of_an_unchanged_key_is_logged_as_a_nested_range_comparison() {
         let compares = vec![Compare::unchanged_since(key("k"), Revision::new(7))];
         let bytes = b"\x05\x01\x05\x1D\0\0\0\0\x01\x01k\x05\x01\x02k\0\x05\x01\x09unchanged\x03\x07\x04\0\0";
-        assert_logged_as(anonymous(Txn { compares, ..Txn::default() }), bytes);
+        let txn = Txn { compares, ..Txn::default() };
+        assert_logged_as(anonymous(txn.clone()), bytes);
+        // A lower level rejects it like any nested range comparison.
+        assert!(txn.check_at(Level::CHECKED_APPLY).unwrap_err().contains("another range comparison"));
+        assert_eq!(txn.check_at(Level::UNCHANGED_GUARDS), Ok(()));
     }
 
     #[test]

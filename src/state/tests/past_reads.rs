@@ -221,9 +221,7 @@ fn logged_read_results_complete_the_stored_response_and_are_part_of_the_key_belo
         harness.done(operation(Operation::Raise(level)));
         let logged = Batch::new(&[Command { request: request(logged_key), ..command(txn.clone()) }]);
         harness.run(logged.commands().unwrap().remove(0))?;
-        let stored =
-            harness.machine.reader().view().stored_response_for(&Users::default(), &Principal::Anonymous, name);
-        Ok::<_, Rejection>(stored.unwrap().unwrap().unwrap().1.responses)
+        Ok::<_, Rejection>(stored_response(&harness, name).unwrap().1.responses)
     };
     let deleted = || OpReply::Delete { deleted: 0 };
     let count = OpReply::Found { records: Vec::new(), count: 5, more: false, keys_only: false };

@@ -4,6 +4,8 @@
 
 pub mod harness;
 
+pub use crate::types::units::rfc3339;
+
 macro_rules! expose {
     ($($module:ident),+) => {
         $(pub mod $module {

@@ -54,7 +54,7 @@ const CORE: &[&str] = &[
 /// The layers, lowest first. Keep this table in line with the code map in docs/internals/architecture.md.
 const MODULES: &[Module] = &[
     Module { name: "test_support", may_use: &[], crates: &[] },
-    Module { name: "types", may_use: &[], crates: &[] },
+    Module { name: "types", may_use: &[], crates: &["jiff"] },
     Module { name: "codec", may_use: &["types"], crates: &[] },
     Module { name: "host", may_use: &["types"], crates: &["mimalloc"] },
     Module { name: "latest_value", may_use: &[], crates: &[] },

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::service::{Limits, TIMEOUT_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::types::units::format_duration;
 
 /// The most bytes of a transaction's JSON: base64 and escapes make it larger than what it holds.
 pub(super) const TXN_BODY_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
@@ -144,9 +145,8 @@ impl ApiConfig {
         ];
         for (name, value, most) in times {
             if !(least..=most).contains(&value) {
-                let shown = |time| humantime::format_duration(time).to_string();
-                let allowed = format!("{} to {}", shown(least), shown(most));
-                return Err(InvalidConfig { name, value: shown(value), allowed });
+                let allowed = format!("{} to {}", format_duration(least), format_duration(most));
+                return Err(InvalidConfig { name, value: format_duration(value), allowed });
             }
         }
         Ok(())

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -24,6 +24,7 @@ use super::search::{self, AuditFilter, AuditMatches, SearchPosition};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::types::WallTime;
+use crate::types::units::rfc3339;
 
 /// The folder of the log in the directory of a node.
 pub const FOLDER: &str = host::data_files::AUDIT.name;
@@ -394,10 +395,9 @@ impl Writer {
         left_out += self.writer_status.missed.swap(0, Ordering::Relaxed);
         self.left_out = left_out;
         for record in self.notices.iter().cloned().chain(records) {
-            let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(clock::wall().get()));
+            let time = rfc3339(clock::wall());
             let left_out = record.left_out + std::mem::take(&mut left_out);
-            let record =
-                Record { seq: next, time: time.to_string(), node: self.node.clone(), left_out, after, ..record };
+            let record = Record { seq: next, time, node: self.node.clone(), left_out, after, ..record };
             let (line, hash) = record.line();
             text.push_str(&line);
             text.push('\n');

@@ -18,4 +18,4 @@ pub use chain::{ChainError, ChainVerifier};
 pub use files::{ReadPosition, is_log};
 pub use log::{AuditLog, FOLDER};
 pub use record::{KeyAccess, Record, first_seq};
-pub(crate) use search::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition, TIME_MS_MAX};
+pub(crate) use search::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition};

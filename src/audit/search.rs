@@ -5,12 +5,13 @@
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
 
 use super::files::LogFile;
 use super::record::Record;
+use crate::types::WallTime;
+use crate::types::units::{TIME_MS_MAX, rfc3339};
 
 /// The size of one read, in bytes. Tests use tiny limits.
 const BLOCK_BYTES: u64 = if cfg!(test) { 64 } else { 256 * 1024 };
@@ -22,9 +23,6 @@ pub(crate) const MATCHED_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// A search reads back this many milliseconds past `since_ms`, because the clock may have been set back.
 const CLOCK_STEP_MS: u64 = 60 * 60 * 1_000;
-
-/// The last millisecond of the year 9999, which is the latest time that RFC 3339 can express.
-pub(crate) const TIME_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Which records a search returns. All conditions must hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,11 +67,6 @@ pub(crate) struct AuditMatches {
     pub(crate) rest: Option<SearchPosition>,
 }
 
-/// Formats a time as in a record. Such strings sort by time.
-fn timestamp(unix_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_ms.min(TIME_MS_MAX))).to_string()
-}
-
 impl AuditFilter {
     /// Whether the record meets all conditions other than `since_ms` and `until_ms`.
     fn accepts(&self, record: &Record) -> bool {
@@ -111,8 +104,8 @@ pub(super) fn search(
     limit: usize,
 ) -> io::Result<AuditMatches> {
     let since = filter.since_ms.unwrap_or(0);
-    let times = timestamp(since)..=timestamp(filter.until_ms.unwrap_or(TIME_MS_MAX));
-    let earliest = timestamp(since.saturating_sub(CLOCK_STEP_MS));
+    let times = rfc3339(WallTime::new(since))..=rfc3339(WallTime::new(filter.until_ms.unwrap_or(TIME_MS_MAX)));
+    let earliest = rfc3339(WallTime::new(since.saturating_sub(CLOCK_STEP_MS)));
     let mut found = AuditMatches::default();
     let mut examined = 0;
     let mut matched = 0;
@@ -164,7 +157,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let record = |seq: u64| Record {
             seq,
-            time: timestamp(10 * seq * MINUTE),
+            time: rfc3339(WallTime::new(10 * seq * MINUTE)),
             user: Some(if seq.is_multiple_of(2) { "ada" } else { "bob" }.to_owned()),
             request: format!("PUT /v1/kv/{}", "k".repeat(seq as usize * 3)),
             keys: vec![KeyAccess::key("write", &[seq as u8])],

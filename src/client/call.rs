@@ -19,6 +19,7 @@ use crate::clock::{self, Instant};
 use crate::net::http_resolver;
 use crate::tls;
 use crate::types::Revision;
+use crate::types::units::format_duration;
 use crate::wire::{Code, OutcomeKind, Problem, Reason};
 
 /// The most attempts of one call.
@@ -432,7 +433,7 @@ impl Client {
                 break response?;
             }
             if call.work_timeout.is_zero() || !Box::pin(self.responds(endpoint)).await {
-                let waited = humantime::format_duration(truncate_to_millis(budget));
+                let waited = format_duration(truncate_to_millis(budget));
                 return Err(AttemptError::Lost(format!("no answer within {waited}")));
             }
             attempt_deadline = clock::now() + SERVER_TIME_MAX;

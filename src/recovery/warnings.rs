@@ -3,11 +3,12 @@
 use super::observer::Observer;
 use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::{Plan, rfc3339};
+use crate::backup::plan::Plan;
 use crate::backup::repository::Repository;
 use crate::clock;
 use crate::node::NewCluster;
 use crate::raft::{SalvageReport, WitnessLocation};
+use crate::types::units::rfc3339;
 use crate::types::{ClusterId, Revision};
 
 /// Warns of a failed verification or drill, and returns its finding. A plan reads only the manifests, so it can't see

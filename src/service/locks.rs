@@ -32,6 +32,7 @@ use crate::state::{
     TxnOp, TxnReply,
 };
 use crate::types::limits::TXN_KEYS_MAX;
+use crate::types::units::format_duration;
 use crate::types::{Key, KeyRange, LeaseId, Revision, Selector};
 
 /// A lease that a waiting request has created is renewed this many times per TTL.
@@ -74,7 +75,7 @@ pub(crate) struct HeldLock {
 /// Why a lock is not held.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LockError {
-    #[error("another client holds the lock, and did not release it within {}", humantime::format_duration(*.0))]
+    #[error("another client holds the lock, and did not release it within {}", format_duration(*.0))]
     Taken(Duration),
     #[error("the name is too long for a lock: {0}")]
     Name(String),

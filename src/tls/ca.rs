@@ -6,7 +6,6 @@
 use std::net::IpAddr;
 use std::path::Path;
 
-use chrono::{DateTime, Datelike, TimeDelta, Utc};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, date_time_ymd,
@@ -21,7 +20,8 @@ use super::names::{self, MemberName, client_uri, clients_of_uri, cluster_uri};
 use super::pem;
 use super::trust::TrustStore;
 use crate::clock;
-use crate::types::{InvalidValue, Name};
+use crate::types::units::to_utc;
+use crate::types::{InvalidValue, Name, WallTime};
 
 /// The loopback names that every member certificate has.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
@@ -59,12 +59,15 @@ fn failed(error: rcgen::Error) -> InvalidValue {
 
 /// The parameters common to all certificates. Validity starts yesterday, because clocks differ.
 fn params(common_name: &str, days: u32) -> CertificateParams {
-    let today =
-        DateTime::from_timestamp_millis(i64::try_from(clock::wall().get()).unwrap_or(i64::MAX)).unwrap_or_default();
-    let date = |date: DateTime<Utc>| date_time_ymd(date.year(), date.month() as u8, date.day() as u8);
+    const DAY_MS: u64 = 86_400_000;
+    let now = clock::wall().get();
+    let date = |unix_ms| {
+        let date = to_utc(WallTime::new(unix_ms));
+        date_time_ymd(date.year().into(), date.month() as u8, date.day() as u8)
+    };
     let mut params = CertificateParams::default();
-    params.not_before = date(today - TimeDelta::days(1));
-    params.not_after = date(today + TimeDelta::days(i64::from(days) + 1));
+    params.not_before = date(now.saturating_sub(DAY_MS));
+    params.not_after = date(now.saturating_add((u64::from(days) + 1) * DAY_MS));
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.use_authority_key_identifier_extension = true;
     params

@@ -1,6 +1,6 @@
 //! The few DER operations that rustls and webpki do not expose.
 
-use chrono::NaiveDateTime;
+use crate::types::units::parse_time;
 
 const BOOLEAN: u8 = 0x01;
 pub(super) const INTEGER: u8 = 0x02;
@@ -59,8 +59,8 @@ fn validity_time(certificate: &[u8], position: usize) -> Option<u64> {
         _ => "",
     };
     let time = format!("{century}{}", str::from_utf8(time).ok()?);
-    let time = NaiveDateTime::parse_from_str(&time, "%Y%m%d%H%M%SZ").ok()?;
-    u64::try_from(time.and_utc().timestamp()).ok()
+    let (date, time) = time.split_at_checked("YYYYMMDD".len()).filter(|(_, time)| time.len() == "HHMMSSZ".len())?;
+    Some(parse_time(&format!("{date}T{time}")).ok()?.get() / 1_000)
 }
 
 /// How many intermediates a CA allows below itself.

@@ -1,10 +1,11 @@
 //! TLS errors in plain words. "It" is always the other side of the connection.
 
 use std::io;
-use std::time::{Duration, UNIX_EPOCH};
 
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
+
+use crate::types::units::rfc3339_seconds;
 
 /// The TLS error in an error or among its causes.
 pub(super) fn tls_error<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Error> {
@@ -63,7 +64,7 @@ pub(crate) fn describe(error: &(dyn std::error::Error + 'static)) -> Option<Stri
 
 /// Continues "the certificate …".
 pub(super) fn certificate_fault(error: &CertificateError) -> String {
-    let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    let date = |time: &UnixTime| rfc3339_seconds(time.as_secs());
     match error {
         CertificateError::ExpiredContext { not_after, .. } => format!("or its CA expired at {}", date(not_after)),
         CertificateError::NotValidYetContext { not_before, .. } => format!("is not valid before {}", date(not_before)),

@@ -2,8 +2,8 @@
 
 use std::process::{Command as Process, Stdio};
 
-use quorate::internals::backup::plan::rfc3339;
 use quorate::internals::clock;
+use quorate::internals::rfc3339;
 use quorate::types::WallTime;
 use quorate::wire::{AlarmsReply, BackupInfo, SyncInfo};
 use serde_json::{Value, json};

@@ -212,7 +212,7 @@ async fn a_point_in_time_restore_excludes_later_writes() {
     let at = |entry: u64| begin + entry;
     let revision = (site.meta.revision.get() + 2 * 17 - 1).to_string();
     let index = at(17).to_string();
-    let time = humantime(site.times[&at(17)]);
+    let time = quorate::internals::rfc3339(site.times[&at(17)]);
     for (name, flags, second) in [
         ("to-index", ["--to-index", &index], true),
         ("to-time", ["--to-time", &time], true),
@@ -237,11 +237,6 @@ async fn a_point_in_time_restore_excludes_later_writes() {
         assert!(code == Some(2) && refused.contains("is outside the restorable range: 20"), "{refused}");
         assert!(!node.dir.exists());
     }
-}
-
-/// RFC 3339, in UTC.
-fn humantime(time: WallTime) -> String {
-    quorate::internals::backup::plan::rfc3339(time)
 }
 
 /// After a kill at any moment the command resumes, and no node starts in the unfinished directory.

@@ -8,9 +8,9 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 
 use quorate::internals::backup::layout::cluster_name;
-use quorate::internals::backup::plan::rfc3339;
 use quorate::internals::backup::seal::Identities;
 use quorate::internals::clock;
+use quorate::internals::rfc3339;
 use quorate::types::{ClusterId, WallTime};
 use quorate::wire::{NodeRole, StatusReply};
 use serde_json::Value;

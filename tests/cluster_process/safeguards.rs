@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::PathBuf;
 
-use quorate::internals::backup::plan::rfc3339;
 use quorate::internals::clock;
+use quorate::internals::rfc3339;
 use serde_json::{Value, json};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -95,9 +95,8 @@ async fn a_follower_reports_mirror_lag_and_the_restorable_time_ranges_of_an_arch
         });
         let archive = archive.await;
         assert_eq!((archive.windows.len(), archive.windows[0].from.index), (1, archive.fulls[0].point.index));
-        let time = humantime::format_rfc3339_millis(
-            std::time::UNIX_EPOCH + std::time::Duration::from_millis(archive.windows[0].to.time_unix_ms.unwrap()),
-        );
+        let time =
+            quorate::internals::rfc3339(quorate::types::WallTime::new(archive.windows[0].to.time_unix_ms.unwrap()));
         cli_output(
             &follower,
             &format!("restore plan --from {} --cluster {} --to-time {time}", archive.url, archive.cluster),

@@ -266,8 +266,7 @@ impl Store {
     /// Replaces the real modification time with the simulated one.
     fn timed(&self, mut meta: ObjectMeta) -> ObjectMeta {
         let stored = self.inside.lock().stored.get(&meta.location).copied().unwrap_or_default();
-        let stored = i64::try_from(stored).unwrap_or(i64::MAX);
-        meta.last_modified = chrono::DateTime::from_timestamp_millis(stored).unwrap_or(meta.last_modified);
+        meta.last_modified = (std::time::UNIX_EPOCH + std::time::Duration::from_millis(stored)).into();
         meta
     }
 }

@@ -9,8 +9,9 @@ use crate::api::request::cursor;
 use crate::api::request::query::Query;
 use crate::api::response::counted::{encode, scanned_json};
 use crate::api::response::problem::{Failure, HttpError};
-use crate::audit::{AuditFilter, TIME_MS_MAX};
+use crate::audit::AuditFilter;
 use crate::service::{AuditPage, AuditSearch, ResponseBudget};
+use crate::types::units::TIME_MS_MAX;
 use crate::wire::{AuditSearchPage, Invalid, Problem};
 
 const CURSOR_MAGIC: [u8; 4] = *b"qaud";
@@ -27,8 +28,8 @@ fn parse(query: &Query<'_>) -> Result<AuditSearch, Invalid> {
         key: query.bytes("key").map(<[u8]>::to_vec),
         request: query.text("request")?.map(str::to_owned),
         refused: query.flag("refused")?.unwrap_or(false),
-        since_ms: query.number("since_unix_ms", 0..=TIME_MS_MAX)?,
-        until_ms: query.number("until_unix_ms", 0..=TIME_MS_MAX)?,
+        since_ms: query.time("since_unix_ms", TIME_MS_MAX)?,
+        until_ms: query.time("until_unix_ms", TIME_MS_MAX)?,
     };
     if filter.since_ms.zip(filter.until_ms).is_some_and(|(since, until)| since > until) {
         return Err(Invalid::request("since_unix_ms is later than until_unix_ms; swap them"));

@@ -16,6 +16,7 @@ use crate::node::WriteError;
 use crate::service::{ListedLease, ServiceError, new_lease_id};
 use crate::state::{Lease, OpReply, Txn, TxnOp};
 use crate::types::limits::TTL_SECONDS_MAX;
+use crate::types::units::format_duration;
 use crate::types::{Key, LeaseId};
 use crate::wire::{
     AnyLeasesPage, DeleteReply, GrantLeaseRequest, Invalid, LeaseDetails, LeaseDetailsPage, LeaseInfo, LeaseReply,
@@ -44,7 +45,7 @@ const DETAILS_DEFAULT: u64 = 100;
 /// Validates a TTL, and converts it to milliseconds.
 pub(in crate::api) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
-        let shown = humantime::format_duration(ttl);
+        let shown = format_duration(ttl);
         return Err(Invalid::request(format!("a lease of {shown} is not possible; 1s to 285years are allowed")));
     }
     Ok(ttl.as_millis() as u64)

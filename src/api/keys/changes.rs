@@ -48,14 +48,17 @@ struct ChangesCursor {
 
 impl SpanBounds {
     fn parse(query: &Query<'_>) -> Result<Self, Invalid> {
-        let pair = |from, to| match [query.number(from, 0..=JSON_INTEGER_MAX)?, query.number(to, 0..=JSON_INTEGER_MAX)?]
-        {
-            [Some(first), Some(last)] if first > last => {
-                Err(Invalid::request(format!("{from} ({first}) is after {to} ({last}); swap them")))
-            }
-            pair => Ok(pair),
-        };
-        Ok(Self { times: pair("since_unix_ms", "until_unix_ms")?, revisions: pair("from_revision", "to_revision")? })
+        let pair =
+            |from, to, read: &dyn Fn(&'static str) -> Result<Option<u64>, Invalid>| match [read(from)?, read(to)?] {
+                [Some(first), Some(last)] if first > last => {
+                    Err(Invalid::request(format!("{from} ({first}) is after {to} ({last}); swap them")))
+                }
+                pair => Ok(pair),
+            };
+        Ok(Self {
+            times: pair("since_unix_ms", "until_unix_ms", &|name| query.time(name, JSON_INTEGER_MAX))?,
+            revisions: pair("from_revision", "to_revision", &|name| query.number(name, 0..=JSON_INTEGER_MAX))?,
+        })
     }
 
     /// The cursor of the first page. The span includes every revision that can have been written in it.

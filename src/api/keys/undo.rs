@@ -199,7 +199,7 @@ pub(in crate::api) async fn preview_undo(api: &Api, call: &mut Call) -> Result<R
     let is_summary = query.flag("summary")? == Some(true);
     let limit = query.number("limit", 1..=1_000)?;
     let kind = UndoPageKind::Preview(if is_summary { usize::MAX } else { limit.unwrap_or(1_000) as usize });
-    let request = parse(&query, query.number("to_unix_ms", 0..=JSON_INTEGER_MAX)?, kind)?;
+    let request = parse(&query, query.time("to_unix_ms", JSON_INTEGER_MAX)?, kind)?;
     let reply = run(api, call, request, is_summary).await?;
     counted_json(api, call, &reply)
 }

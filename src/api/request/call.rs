@@ -24,6 +24,7 @@ use crate::node::{Consistency, WriteError};
 use crate::service::{Caller, Freshness, Permit, Request, ResponseBudget, ServiceError, TIMEOUT_MAX, Write};
 use crate::state::{KeySpan, OpReply, Permission, RequestId, StateView, Txn, TxnReply};
 use crate::types::Revision;
+use crate::types::units::format_duration;
 use crate::wire::{Invalid, LeaderHint, Problem};
 
 pub(super) const REVISION: HeaderName = HeaderName::from_static("quorate-revision");
@@ -141,7 +142,7 @@ impl Call {
             Invalid::request(format!(
                 "the header quorate-timeout is \"{}\"; it must be a duration such as 5s or 500ms, at most {}",
                 shown(value.as_bytes()),
-                humantime::format_duration(TIMEOUT_MAX)
+                format_duration(TIMEOUT_MAX)
             ))
         })
     }

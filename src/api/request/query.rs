@@ -87,6 +87,16 @@ impl<'a> Query<'a> {
         number.map(Some).ok_or_else(|| wrong(name, bytes, &format!("a whole number from {least} to {most}")))
     }
 
+    /// A time in milliseconds since the epoch, given as a number up to `most` or as text.
+    pub(in crate::api) fn time(&self, name: &'static str, most: u64) -> Result<Option<u64>, Invalid> {
+        let Some(text) = self.text(name)?.filter(|text| text.contains(':')) else { return self.number(name, 0..=most) };
+        // The + of an offset arrives as a space, unless the client has percent-encoded it.
+        let with_plus =
+            text.rsplit_once(' ').and_then(|(time, offset)| units::parse_time(&format!("{time}+{offset}")).ok());
+        let time = with_plus.or_else(|| units::parse_time(text).ok()).map(|time| Some(time.get()));
+        time.ok_or_else(|| wrong(name, text.as_bytes(), "milliseconds since 1970, or a time like 2026-11-20T09:30:00Z"))
+    }
+
     /// A lease id, signed or unsigned.
     pub(in crate::api) fn lease_id(&self, name: &'static str) -> Result<Option<LeaseId>, Invalid> {
         let Some(bytes) = self.bytes(name) else { return Ok(None) };
@@ -131,7 +141,7 @@ impl<'a> Query<'a> {
                 Ok(Some(duration))
             }
             _ => {
-                let limit = (most < Duration::MAX).then(|| format!(", at most {}", humantime::format_duration(most)));
+                let limit = (most < Duration::MAX).then(|| format!(", at most {}", units::format_duration(most)));
                 let allowed = format!("a duration such as 2s or 500ms{}", limit.unwrap_or_default());
                 Err(wrong(name, text.as_bytes(), &allowed))
             }
@@ -180,6 +190,27 @@ mod tests {
                 .as_millis(),
             500
         );
+    }
+
+    #[test]
+    fn a_time_is_a_number_or_text_with_or_without_percent_encoding() {
+        let time = |value: &str| Query::parse(Some(&format!("at={value}")), &["at"])?.time("at", 1_799_417_109_120);
+        for (value, millis) in [
+            ("1799417109120", 120),
+            ("2027-01-08%2014:05:09.120%20UTC", 120),
+            ("2027-01-08+14:05:09.120441%2B00", 120),
+            ("2027-01-08%2014:05:09.120441+00", 120),
+            ("2027-01-08T14:05:09+0000", 0),
+            ("2027-01-08T15:05:09+01:00", 0),
+            ("2027-01-08T15%3A05%3A09%2B01%3A00", 0),
+            ("2027-01-08%2015:05:09%20+0100", 0),
+            ("2027-01-08T13:05:09-01:00", 0),
+        ] {
+            assert_eq!(time(value), Ok(Some(1_799_417_109_000 + millis)), "{value}");
+        }
+        for value in ["", "1799417109121", "2027-01-08", "2027-01-08+14:05", "2027-01-08T14:05:09+CET"] {
+            assert!(time(value).unwrap_err().detail.starts_with("the query parameter \"at\" is"), "{value}");
+        }
     }
 
     #[test]

@@ -45,6 +45,7 @@ use super::store::transfer::StoreDataError;
 use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::ClusterId;
+use crate::types::units::format_duration;
 use crate::{host, latest_value};
 
 /// The delay before the first retry. It doubles with each failure, plus jitter.
@@ -72,7 +73,7 @@ pub enum ArchiveError {
     #[error(transparent)]
     Data(#[from] StoreDataError),
     /// An object was uploaded so long ago that pruning may have deleted it as an orphan.
-    #[error("{name} was stored {} ago and is not in a manifest yet; its content will be uploaded again", humantime::format_duration(*.ago))]
+    #[error("{name} was stored {} ago and is not in a manifest yet; its content will be uploaded again", format_duration(*.ago))]
     Late {
         /// The object's name.
         name: String,

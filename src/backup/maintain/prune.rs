@@ -27,6 +27,7 @@ use crate::backup::format::predating;
 use crate::backup::format::report::{self, ReportKind, StoredReport};
 use crate::backup::store::repository::{ObjectInfo, Repository, StoreError};
 use crate::clock;
+use crate::types::units::format_duration;
 use crate::types::{ClusterId, WallTime};
 
 /// How long an unlisted object is kept: longer than any restore or upload should take.
@@ -83,7 +84,7 @@ pub enum PruneError {
     #[error(
         "a grace period of {} is too short: an object may be stored for {} before a manifest lists it, and would be \
          deleted meanwhile; use at least that duration",
-        humantime::format_duration(*.0), humantime::format_duration(NAME_WITHIN)
+        format_duration(*.0), format_duration(NAME_WITHIN)
     )]
     Grace(Duration),
     /// Superseded manifests can't be removed.

@@ -11,11 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
-
 use crate::backup::format::catalogue::Catalogue;
 use crate::backup::format::manifest::{ManifestRetention, Object};
 use crate::types::WallTime;
+use crate::types::units::to_utc;
 
 const DAY: Duration = Duration::from_hours(24);
 
@@ -185,14 +184,13 @@ fn times_of(fulls: &[&Object], now: WallTime) -> Vec<u64> {
 }
 
 /// Which hour, day, week or month a time belongs to.
-fn period(reason: Reason, millis: u64) -> (i64, u32) {
-    let time: DateTime<Utc> =
-        i64::try_from(millis).ok().and_then(DateTime::from_timestamp_millis).unwrap_or(DateTime::<Utc>::MAX_UTC);
+fn period(reason: Reason, millis: u64) -> (i16, i16, i8) {
+    let time = to_utc(WallTime::new(millis));
     match reason {
-        Reason::Monthly => (i64::from(time.year()), time.month()),
-        Reason::Weekly => (i64::from(time.iso_week().year()), time.iso_week().week()),
-        Reason::Daily => (i64::from(time.num_days_from_ce()), 0),
-        _ => (i64::from(time.num_days_from_ce()), time.hour()),
+        Reason::Monthly => (time.year(), 0, time.month()),
+        Reason::Weekly => (time.iso_week_date().year(), 0, time.iso_week_date().week()),
+        Reason::Daily => (time.year(), time.day_of_year(), 0),
+        _ => (time.year(), time.day_of_year(), time.hour()),
     }
 }
 

@@ -9,11 +9,11 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::time::{Duration, UNIX_EPOCH};
 
 use super::point_in_time::{self, ClockAnomaly};
 use crate::backup::format::catalogue::Catalogue;
 use crate::backup::format::manifest::Object;
+use crate::types::units::rfc3339;
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
 
 /// A restore to a time prefers a snapshot that is at least this many milliseconds older. A snapshot's time comes from
@@ -51,14 +51,6 @@ impl fmt::Display for RestorePoint {
             Self::Index(index) => write!(f, "index {index}"),
         }
     }
-}
-
-/// Formats a time as RFC 3339 in UTC.
-#[must_use]
-pub fn rfc3339(time: WallTime) -> String {
-    // RFC 3339 ends with the year 9999, which a wrong clock can exceed.
-    let bounded = time.get().min(253_402_300_799_999);
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(bounded)).to_string()
 }
 
 /// A point in an archive, as far as the manifests describe it.

@@ -13,6 +13,7 @@ use reqwest::{ClientBuilder, NoProxy, Proxy};
 use crate::net::http_resolver::HttpResolver;
 use crate::net::names::Server;
 use crate::tls::{ClientTls, ServerTrust};
+use crate::types::units::parse_case_sensitive_duration;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -72,9 +73,7 @@ fn with_limits(mut client: ClientBuilder, settings: &Settings<'_>) -> Result<Cli
         (Setting::Http2KeepAliveTimeout, ClientBuilder::http2_keep_alive_timeout),
     ];
     for (setting, apply) in durations {
-        if let Some(duration) =
-            settings.parsed(setting, "a duration such as 30s", |text| humantime::parse_duration(text).ok())?
-        {
+        if let Some(duration) = settings.parsed(setting, "a duration such as 30s", parse_case_sensitive_duration)? {
             client = apply(client, duration);
         }
     }

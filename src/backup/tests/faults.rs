@@ -131,7 +131,7 @@ impl Faults {
     fn timed(stored_ahead: &BTreeMap<Path, i64>, mut meta: ObjectMeta) -> ObjectMeta {
         let ahead = stored_ahead.get(&meta.location).copied().unwrap_or_default();
         let millis = meta.last_modified.timestamp_millis() + ahead;
-        meta.last_modified = chrono::DateTime::from_timestamp_millis(millis).unwrap();
+        meta.last_modified = (std::time::UNIX_EPOCH + Duration::from_millis(millis.try_into().unwrap())).into();
         meta
     }
 

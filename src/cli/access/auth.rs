@@ -7,7 +7,6 @@ mod setup;
 
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::time::Duration;
 
 use serde_json::json;
 
@@ -23,6 +22,7 @@ use crate::process::signals::signal;
 use crate::recovery::admin_token::{AdminToken, RunningMember};
 use crate::service::NewToken;
 use crate::state::Grant;
+use crate::types::units::rfc3339_seconds;
 use crate::types::{UserName, WallTime};
 use crate::wire::{
     NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RolePatch, RoleRights, Selector,
@@ -269,11 +269,7 @@ impl RolePermissions {
 }
 
 fn until(expires_unix_ms: Option<u64>) -> String {
-    let at = |ms: u64| {
-        let at = std::time::UNIX_EPOCH + Duration::from_millis(WallTime::new(ms).get());
-        humantime::format_rfc3339_seconds(at).to_string()
-    };
-    expires_unix_ms.map_or_else(|| "never".to_owned(), at)
+    expires_unix_ms.map_or_else(|| "never".to_owned(), |ms| rfc3339_seconds(ms / 1_000))
 }
 
 impl AuthCommand {

@@ -11,6 +11,7 @@ use crate::cli::support::connect::Global;
 use crate::cli::support::fields::ago;
 use crate::clock;
 use crate::config::{Span, wait};
+use crate::types::units::format_duration;
 use crate::wire::{ArchivingFailureInfo, BackupInfo};
 
 /// How long `--wait` allows for a requested backup to show as running in the contacted node's status.
@@ -83,7 +84,7 @@ fn problems(backup: &BackupInfo) -> Vec<String> {
 }
 
 fn row(backup: &BackupInfo) -> Vec<String> {
-    let span = |ms: u64| humantime::format_duration(Duration::from_millis(ms)).to_string();
+    let span = |ms: u64| format_duration(Duration::from_millis(ms));
     // Show FAILED if the last failed verification or drill is newer than the last successful one of the same kind.
     let proofs = backup.proofs.as_ref();
     let last_check = |kind: &str, at: Option<u64>| match (at, proofs.and_then(|proofs| proofs.failed.as_ref())) {

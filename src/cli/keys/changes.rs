@@ -10,11 +10,10 @@ use crate::cli::failure::note;
 use crate::cli::output::{Format, Output, json_text, known, readable};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::time;
-use crate::cli::support::repository::parse_time;
 use crate::client::{ChangesQuery, Client};
 use crate::clock;
 use crate::types::WallTime;
-use crate::types::units::parse_duration;
+use crate::types::units::{parse_duration, parse_time};
 use crate::wire::{ChangeEvent, ChangePeriod, ChangesPage, Code};
 
 /// Show what changed under a prefix: puts and deletes over time, mass deletes, and the newest revisions
@@ -27,7 +26,7 @@ use crate::wire::{ChangeEvent, ChangePeriod, ChangesPage, Code};
 pub(in crate::cli) struct Changes {
     /// Only keys with this prefix
     prefix: Option<OsString>,
-    /// Start of the span: a time in UTC, or a duration before now such as 2h [default: the whole history]
+    /// Start of the span: a time such as 2026-11-20T09:30:00Z, or a duration before now such as 2h [default: the whole history]
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     since: Option<WallTime>,
     /// End of the span, in the same form

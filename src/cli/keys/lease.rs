@@ -13,6 +13,7 @@ use crate::client::{Client, Error};
 use crate::clock;
 use crate::config::{Span, wait};
 use crate::types::LeaseId;
+use crate::types::units::format_duration;
 use crate::wire::{LeaseDetails, LeaseReply};
 
 /// Manage leases: keys that expire together unless they are kept alive
@@ -69,7 +70,7 @@ const RENEWALS_PER_TTL: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(in crate::cli) fn seconds(seconds: u64) -> String {
-    humantime::format_duration(Duration::from_secs(seconds)).to_string()
+    format_duration(Duration::from_secs(seconds))
 }
 
 /// Parses the id of a lease to attach a key to.

@@ -15,7 +15,7 @@ use super::restore_prefix::{PrefixArgs, mismatch_fields};
 use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
 use crate::backup::catalogue::Catalogue;
 use crate::backup::layout::{cluster_name, is_encrypted};
-use crate::backup::plan::{self, Plan, PointInfo, RestorePoint, rfc3339};
+use crate::backup::plan::{self, Plan, PointInfo, RestorePoint};
 use crate::backup::point_in_time::ClockAnomaly;
 use crate::backup::repository::Repository;
 use crate::cli::Failure;
@@ -38,6 +38,7 @@ use crate::recovery::replay::{self, ArchiveSource};
 use crate::recovery::restore::{self, Destination, NewNode, Outcome};
 use crate::recovery::warnings::failed_check;
 use crate::recovery::{self, AccessPlan, Purpose, catalogues};
+use crate::types::units::{format_duration, rfc3339};
 use crate::types::{Revision, WallTime};
 
 /// Whether to preview or perform the restore.
@@ -419,7 +420,7 @@ pub(in crate::cli) fn warning(ClockAnomaly { from, to, ahead_ms, until }: ClockA
          timestamps, the point is {until}.",
         from.index.next(),
         to.index,
-        humantime::format_duration(Duration::from_secs(ahead_ms / 1_000)),
+        format_duration(Duration::from_secs(ahead_ms / 1_000)),
     )
 }
 

@@ -4,7 +4,6 @@
 
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::json;
 
@@ -17,6 +16,7 @@ use crate::cli::support::interrupt::interruptible;
 use crate::cli::transfer::snapshot_to_etcd::ToEtcd;
 use crate::client::SnapshotDownload;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
+use crate::types::units::rfc3339_seconds;
 
 /// Save, inspect, verify and convert snapshot files
 #[derive(Debug, clap::Subcommand)]
@@ -130,7 +130,6 @@ fn source(file: &Path) -> Result<&Path, Failure> {
 }
 
 fn meta_fields(meta: &SnapshotMeta) -> Vec<Field> {
-    let created = UNIX_EPOCH + Duration::from_millis(meta.created_at.get());
     vec![
         ("cluster_id", json!(meta.cluster_id.get())),
         ("revision", json!(meta.revision.get())),
@@ -138,7 +137,7 @@ fn meta_fields(meta: &SnapshotMeta) -> Vec<Field> {
         ("term", json!(meta.position.map(|position| position.term.get()))),
         ("index", json!(meta.position.map(|position| position.index.get()))),
         ("state_hash", json!(format!("{:032x}", meta.hash))),
-        ("created_at", json!(humantime::format_rfc3339_seconds(created).to_string())),
+        ("created_at", json!(rfc3339_seconds(meta.created_at.get() / 1_000))),
     ]
 }
 

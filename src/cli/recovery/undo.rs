@@ -62,7 +62,7 @@ pub(in crate::cli) struct Undo {
     /// Go back to just after this revision
     #[arg(long, value_name = "REVISION", group = "moment")]
     to_revision: Option<u64>,
-    /// Go back to a time in UTC, or by a duration such as 10m
+    /// Go back to a time such as 2026-11-20T09:30:00Z, or by a duration such as 10m
     #[arg(long, value_name = "TIME", group = "moment", value_parser = parse_moment)]
     to_time: Option<WallTime>,
     #[command(flatten)]

@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 
 use super::connect::Global;
-pub(in crate::cli) use crate::backup::plan::rfc3339 as time;
 use crate::cli::Failure;
 pub(in crate::cli) use crate::cli::output::Field;
 use crate::clock;
-pub(in crate::cli) use crate::types::units::format_size as size;
+use crate::types::units::format_duration;
+pub(in crate::cli) use crate::types::units::{format_size as size, rfc3339 as time};
 use crate::types::{WallTime, escape};
 
 /// The fields as a JSON object.
@@ -45,5 +45,5 @@ pub(in crate::cli) fn ago(unix_ms: u64) -> String {
         return "in the future (wrong clock)".to_owned();
     }
     let seconds = clock::wall().get().saturating_sub(unix_ms) / 1_000;
-    format!("{} ago", humantime::format_duration(Duration::from_secs(seconds)))
+    format!("{} ago", format_duration(Duration::from_secs(seconds)))
 }

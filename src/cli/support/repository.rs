@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
 use super::progress::Console;
 use crate::backup::plan::RestorePoint;
@@ -15,6 +14,7 @@ use crate::backup::target;
 use crate::cli::Failure;
 use crate::config::{StoreOptions, credentials, secret_file};
 use crate::recovery::{configured, replay};
+use crate::types::units::parse_time;
 use crate::types::{LogIndex, Revision, WallTime};
 
 /// The object store's options and credentials.
@@ -124,19 +124,12 @@ pub(in crate::cli) struct PointArgs {
     /// Restore the state at this revision
     #[arg(long, value_name = "REVISION")]
     to_revision: Option<u64>,
-    /// Restore the state just before the first write proposed after this time, in UTC: 2026-11-20T09:30:00Z
+    /// Restore the state just before the first write proposed after this time, such as 2026-11-20T09:30:00Z
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     to_time: Option<WallTime>,
     /// Restore the state after this Raft log entry
     #[arg(long, value_name = "INDEX")]
     to_index: Option<u64>,
-}
-
-pub(in crate::cli) fn parse_time(text: &str) -> Result<WallTime, String> {
-    let parsed = humantime::parse_rfc3339_weak(text);
-    let since = parsed.ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
-    let millis = since.and_then(|since| u64::try_from(since.as_millis()).ok());
-    millis.map(WallTime::new).ok_or_else(|| "it must be a time in UTC like 2026-11-20T09:30:00Z".to_owned())
 }
 
 impl PointArgs {
@@ -161,19 +154,5 @@ pub(in crate::cli) fn with_configured_store(
     match config.and_then(|file| configured::store_at(file, url, &Console)) {
         Some(target) => (store.clone().with_defaults(target.options), keys.clone().or_file(target.identity_file)),
         None => (store.clone(), keys.clone()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_utc_times_are_accepted() {
-        assert_eq!(parse_time("2023-11-14T22:13:20.123Z"), Ok(WallTime::new(1_700_000_000_123)));
-        assert_eq!(parse_time("2023-11-14 22:13:20"), Ok(WallTime::new(1_700_000_000_000)));
-        for other in ["", "yesterday", "2023-11-14", "2023-11-14T22:13:20+02:00", "1969-12-31T00:00:00Z"] {
-            assert!(parse_time(other).unwrap_err().contains("UTC"), "{other}");
-        }
     }
 }

@@ -1,5 +1,5 @@
-//! Warnings about arguments that are accepted, but may not do what the user expects: ambiguous durations and sizes,
-//! certificate files with blocks that are ignored, and JWT claims that users can edit.
+//! Warnings about arguments that are accepted, but may not do what the user expects: ambiguous durations, times and
+//! sizes, certificate files with blocks that are ignored, and JWT claims that users can edit.
 
 use std::path::PathBuf;
 
@@ -7,6 +7,7 @@ use clap::{ArgMatches, Command};
 
 use crate::config::{HistoryRetention, Rate, Size, Span};
 use crate::tls;
+use crate::types::WallTime;
 use crate::types::units::Quantity;
 
 /// The warnings for a command line, including values from the environment.
@@ -39,6 +40,7 @@ fn quantity(matches: &ArgMatches, id: &str) -> Option<Quantity> {
         (matches!(matches.try_get_one::<Size>(id), Ok(Some(_))), Quantity::Size),
         (matches!(matches.try_get_one::<Rate>(id), Ok(Some(_))), Quantity::Rate),
         (matches!(matches.try_get_one::<HistoryRetention>(id), Ok(Some(_))), Quantity::Retention),
+        (matches!(matches.try_get_one::<WallTime>(id), Ok(Some(_))), Quantity::Time),
     ];
     types.into_iter().find_map(|(has_type, quantity)| has_type.then_some(quantity))
 }
@@ -61,6 +63,8 @@ mod tests {
         for (line, warning) in [
             ("quorate sync add h --to http://h --data a/ --hold 30m", "--hold: '30m' is read as a size of 30 MB"),
             ("quorate sync add s --from http://h:1 --data a/ --verify 5M", "--verify: '5M' is read as 5months"),
+            ("quorate audit search --since 5M", "--since: '5M' is read as 5months"),
+            ("quorate changes --since 2027-01-08T14:05:09", "--since: '2027-01-08T14:05:09' has no time zone"),
             ("quorate serve --history 30m", "--history: '30m' is read as 30 minutes"),
             ("quorate serve --catchup-limit 100Mb/s", "--catchup-limit: '100Mb/s' is read as bytes"),
         ] {
@@ -72,6 +76,29 @@ mod tests {
         }
         let period = warnings("quorate sync add s --from http://h:1 --data a/ --period 5M").unwrap_err();
         assert!(period.contains("'5M' is in months"), "{period}");
+    }
+
+    #[test]
+    fn every_time_flag_takes_a_pasted_time_without_a_warning() {
+        for line in [
+            "quorate restore plan --from s3://b --to-time",
+            "quorate node recover --to-time",
+            "quorate undo k --to-time",
+            "quorate changes --since",
+            "quorate changes --until",
+            "quorate audit search --since",
+        ] {
+            for time in [
+                "2027-01-08 14:05:09.120 UTC",
+                "2027-01-08 14:05:09.120441+00",
+                "2027-01-08T14:05:09+0000",
+                "2027-01-08T15:05:09+01:00",
+            ] {
+                let mut definition = Cli::command();
+                let matches = definition.try_get_matches_from_mut(line.split(' ').chain([time])).unwrap();
+                assert_eq!(of_arguments(&definition, &matches), Vec::<String>::new(), "{line} {time}");
+            }
+        }
     }
 
     #[test]

@@ -14,10 +14,10 @@ use serde_json::json;
 pub(crate) use self::collect::RequestError;
 use self::collect::{CLUSTER_DOCUMENTS, Collection, MEMBER_DOCUMENTS};
 use self::redact::Redactor;
-use crate::backup::plan::rfc3339;
 use crate::client::Client;
 use crate::clock;
 use crate::types::WallTime;
+use crate::types::units::rfc3339;
 
 /// The directory in the archive that holds everything.
 const ROOT: &str = "quorate-bundle";

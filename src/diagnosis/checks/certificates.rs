@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::alarms::UnreportedAlarms;
-use crate::backup::plan::rfc3339;
 use crate::diagnosis::expiry::CertificateExpiry;
 use crate::diagnosis::report::{MemberReport, Warning};
 use crate::tls::ChainLink;
+use crate::types::units::rfc3339;
 use crate::types::{AlarmName, WallTime};
 use crate::wire::AlarmInfo;
 

@@ -17,6 +17,7 @@ use super::report::{Diagnosis, MemberDiagnosis, MemberReport, Warning};
 use super::witness;
 use crate::node::{SecuritySettings, advised_rtt};
 use crate::types::escape::quoted;
+use crate::types::units::format_duration;
 use crate::types::{AlarmName, redact_url};
 use crate::wire::{AlarmInfo, BackupsReply, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
 
@@ -298,7 +299,7 @@ fn warn_of_timers(
     let Some(shortest) = timers.iter().map(|timers| timers.election_min_ms).min() else { return };
     let tolerated = timers_with(shortest).rtt_max();
     if rtt > tolerated.as_secs_f64() * 1e3 {
-        let advised = humantime::format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
+        let advised = format_duration(advised_rtt(Duration::from_secs_f64(rtt / 1e3)));
         let text = format!(
             "the minimum election timeout of {shortest} ms is below {ELECTION_PER_RTT} round trips of {rtt:.1} ms from {} to {}; \
              start all nodes with --rtt {advised}",

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::future::join_all;
 
@@ -17,6 +17,7 @@ use crate::node::cluster::probes::PROBE_REQUEST;
 use crate::node::context::Context;
 use crate::tls::{FileExpiry, NodeTls};
 use crate::transport::Channel;
+use crate::types::units::rfc3339_seconds;
 use crate::types::{AlarmName, Member, WallTime};
 
 /// The pause between two rounds of handshakes, and their timeout.
@@ -89,7 +90,7 @@ fn causes(expiries: Vec<FileExpiry>, now: WallTime) -> Causes {
     for FileExpiry { expiry, file } in expiries.into_iter().filter(|file| file.expiry.is_soon(now)) {
         let subject = expiry.link.name();
         let verb = if expiry.at < now.get() / 1_000 { "expired" } else { "expires" };
-        let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(expiry.at));
+        let time = rfc3339_seconds(expiry.at);
         let detail = format!("the {subject} certificate in {} {verb} at {time}", file.display());
         details.entry(subject).or_default().push(detail);
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::cause::{Cause, Causes};
 use crate::raft::{ClockError, RaftNode};
 use crate::types::AlarmName;
+use crate::types::units::format_duration;
 
 pub(super) fn causes(raft: &RaftNode) -> Causes {
     let Some(error) = raft.clocks().own_error() else { return Causes::new() };
@@ -15,7 +16,7 @@ pub(super) fn causes(raft: &RaftNode) -> Causes {
 }
 
 fn skew_cause(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
-    let off = humantime::format_duration(Duration::from_secs(ahead_ms.unsigned_abs() / 1_000));
+    let off = format_duration(Duration::from_secs(ahead_ms.unsigned_abs() / 1_000));
     let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
     let effect = if is_outvoted {
         "as leader it timestamps writes with their time"

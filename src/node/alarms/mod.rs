@@ -45,6 +45,7 @@ use crate::host::tasks::Task;
 use crate::node::scrape::on_scrape;
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
+use crate::types::units::format_duration;
 use crate::types::{AlarmName, WallTime};
 
 /// How often the alarms are evaluated.
@@ -119,7 +120,7 @@ impl Board {
         for ((name, subject), alarm) in before.iter().filter(|(key, _)| !now.contains_key(*key)) {
             tracing::info!(alarm = name, subject, "alarm cleared");
             let lasted = Duration::from_secs(clock::wall().get().saturating_sub(alarm.since.get()) / 1_000);
-            let detail = format!("cleared after {}", humantime::format_duration(lasted));
+            let detail = format!("cleared after {}", format_duration(lasted));
             self.events.record("alarm_cleared", Some(name), subject, &detail);
         }
         *before = now;

@@ -14,6 +14,7 @@ use crate::backup::maintenance::ArchiveHealth;
 use crate::backup::schedule::Schedule;
 use crate::clock;
 use crate::node::alarms::cause::{Cause, Causes};
+use crate::types::units::format_duration;
 use crate::types::{AlarmName, WallTime};
 
 /// A store that fails for less than this raises no alarm.
@@ -128,7 +129,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
         causes.push(Cause {
             name: AlarmName::BackupBehind,
             since: None,
-            detail: format!("writes of the last {} are not archived", humantime::format_duration(Duration::from_secs(rpo.as_secs()))),
+            detail: format!("writes of the last {} are not archived", format_duration(Duration::from_secs(rpo.as_secs()))),
             action: "check the alarms of the other nodes and 'quorate backup status'; these writes would be lost if all nodes were lost now",
         });
     }

@@ -31,6 +31,7 @@ use crate::backup::settings::TargetSettings;
 use crate::backup::target::Options;
 use crate::clock;
 use crate::latest_value;
+use crate::types::units::format_duration;
 use crate::types::{ClusterId, WallTime};
 
 /// How long a drill may take: a state of a terabyte at 50 MB/s.
@@ -161,7 +162,7 @@ async fn drill(settings: &TargetSettings, context: &ArchiverContext, slot: Owned
     let drill_settings = DrillSettings { options, bandwidth: settings.bandwidth, parent: std::process::id() };
     let command = command(settings, context).map_err(|error| format!("cannot find the quorate executable: {error}"))?;
     let result = tokio::time::timeout(TIME_MAX, supervise(command, drill_settings, folder(context), slot)).await;
-    result.map_err(|_| format!("the drill did not finish within {}", humantime::format_duration(TIME_MAX)))?
+    result.map_err(|_| format!("the drill did not finish within {}", format_duration(TIME_MAX)))?
 }
 
 /// The scratch directory of drills.

@@ -29,6 +29,7 @@ use crate::node::peer_call::MessageType;
 use crate::raft::{ClockReading, DiskReport, RTT_MAX, RaftNode, Timers};
 use crate::state::Level;
 use crate::transport::{Channel, Transport};
+use crate::types::units::format_duration;
 use crate::types::{ClusterId, LogPosition, NodeId, WallTime};
 
 const HEADER: [u8; 2] = MessageType::Probe.header();
@@ -325,7 +326,7 @@ impl Prober {
         let too_far = rtt > if warned { allowed / 2 } else { allowed };
         if too_far && !warned {
             let to = self.context.find_member(id).name;
-            let advised = humantime::format_duration(advised_rtt(rtt));
+            let advised = format_duration(advised_rtt(rtt));
             tracing::warn!(
                 to,
                 ?rtt,

@@ -3,11 +3,12 @@
 use crate::backup::catalogue::{Catalogue, CatalogueError, ChainGap};
 use crate::backup::layout::cluster_name;
 use crate::backup::marker;
-use crate::backup::plan::{revision_max_of, rfc3339};
+use crate::backup::plan::revision_max_of;
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::recovery::error::{Error, catalogue_failure, marker_failure};
 use crate::recovery::observer::Observer;
+use crate::types::units::rfc3339;
 use crate::types::{ClusterId, Revision, WallTime};
 
 /// The part of an archive that can be read.

@@ -11,7 +11,7 @@ use crate::backup::catalogue::Catalogue;
 use crate::backup::catch_up::CatchUpPlan;
 use crate::backup::layout::cluster_name;
 use crate::backup::marker;
-use crate::backup::plan::{RestorePoint, plan, revision_max_of, rfc3339};
+use crate::backup::plan::{RestorePoint, plan, revision_max_of};
 use crate::backup::repository::Repository;
 use crate::backup::seal::Identities;
 use crate::backup::stage::{Progress, Stage, StagedCatchUp};
@@ -20,6 +20,7 @@ use crate::node::{ArchiveLocation, DeclarationParser, PendingRecovery, Survivor}
 use crate::raft::LogOutline;
 use crate::recovery::error::{Error, stage_failure};
 use crate::recovery::observer::Observer;
+use crate::types::units::rfc3339;
 use crate::types::{ClusterId, LogPosition, Revision};
 
 /// What the operator has given to choose and open archives.

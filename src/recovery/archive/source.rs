@@ -23,6 +23,7 @@ use crate::backup::target::redacted;
 use crate::node::{ArchiveLocation, DeclarationParser, StoredMember};
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
+use crate::types::units::rfc3339;
 use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// The archived data that a restore takes.
@@ -167,7 +168,7 @@ pub(in crate::recovery) async fn find(
     let mut source = best_source(targets, cluster, wanted.point, observer)?;
     source.plan.revision_archived_max = highest;
     if let Some((at, finding)) = ArchiveHealth::read(&source.repository, cluster).await.ok().and_then(|of| of.failed) {
-        observer.warn(&format!("archive {} failed a check at {}: {finding}", source.name, plan::rfc3339(at)));
+        observer.warn(&format!("archive {} failed a check at {}: {finding}", source.name, rfc3339(at)));
     }
     Ok(source)
 }

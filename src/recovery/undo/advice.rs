@@ -1,11 +1,11 @@
 //! The messages of an undo that name the options for its next step.
 
-use crate::backup::plan::rfc3339;
 use crate::client::{self, UndoQuery};
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
 use crate::types::WallTime;
 use crate::types::escape::readable;
+use crate::types::units::rfc3339;
 use crate::wire::Code;
 
 /// The options that select the same preview again.

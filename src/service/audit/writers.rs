@@ -9,6 +9,7 @@ use crate::clock;
 use crate::service::audit_trail::created_by;
 use crate::service::{Freshness, Request, ServiceError};
 use crate::types::Revision;
+use crate::types::units::parse_time;
 
 /// How far the time of a record may be from that of its revision, in milliseconds: latency and clock skew.
 const SLACK_MS: u64 = 15_000;
@@ -34,8 +35,7 @@ pub(crate) struct WriterMatches {
 }
 
 fn unix_ms(record: &Record) -> Option<u64> {
-    let time = humantime::parse_rfc3339(&record.time).ok()?;
-    Some(time.duration_since(std::time::UNIX_EPOCH).ok()?.as_millis() as u64)
+    parse_time(&record.time).ok().map(|time| time.get())
 }
 
 impl AuditService {

@@ -31,6 +31,7 @@ use super::plan::{self, Endpoint, check_clients, check_range};
 use super::{Credentials, Error};
 use crate::clock::{self, Instant};
 use crate::types::limits::KEY_BYTES_MAX;
+use crate::types::units::rfc3339;
 use client::Client;
 use generator::KeySpace;
 use watchers::Watchers;
@@ -201,8 +202,7 @@ impl Recording {
             counters: Mutex::new(Counters::new(now)),
             changes: Mutex::default(),
         });
-        let since_epoch = Duration::from_millis(clock::wall().get());
-        let started = humantime::format_rfc3339_millis(std::time::UNIX_EPOCH + since_epoch).to_string();
+        let started = rfc3339(clock::wall());
         let (stop, _) = watch::channel(false);
         let clients = JoinSet::new();
         let watchers = Watchers::new();

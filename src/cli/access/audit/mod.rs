@@ -4,18 +4,17 @@
 
 mod source;
 
-use std::time::UNIX_EPOCH;
-
 use serde::Serialize;
 
 use self::source::{Line, SourceArgs};
 use crate::audit::{ChainVerifier, Record};
 use crate::cli::Failure;
 use crate::cli::failure::note;
+use crate::cli::keys::changes::parse_moment;
 use crate::cli::output::{Format, json_text, known, readable};
 use crate::cli::support::connect::Global;
-use crate::clock;
-use crate::config::Span;
+use crate::types::WallTime;
+use crate::types::units::rfc3339;
 
 /// The most faults that are reported per log.
 const FAULTS_MAX: usize = 20;
@@ -52,9 +51,9 @@ pub(in crate::cli) struct Search {
     /// Only requests that failed authentication or authorization (401, 403)
     #[arg(long)]
     refused: bool,
-    /// Only records that are at most this old
-    #[arg(long, value_name = "DURATION")]
-    since: Option<Span>,
+    /// Only records from this time on: a time such as 2026-11-20T09:30:00Z, or a duration before now such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_moment)]
+    since: Option<WallTime>,
 }
 
 /// Check that no audit record was changed or removed
@@ -106,10 +105,7 @@ impl Search {
     }
 
     async fn run(self, global: &Global) -> Result<(), Failure> {
-        let since =
-            self.since.map(|since| std::time::Duration::from_millis(clock::wall().get()).saturating_sub(since.0));
-        let since =
-            since.map_or_else(String::new, |since| humantime::format_rfc3339_millis(UNIX_EPOCH + since).to_string());
+        let since = self.since.map_or_else(String::new, rfc3339);
         let mut found = Vec::new();
         let mut unread = 0;
         let mut chain = ChainVerifier::default();

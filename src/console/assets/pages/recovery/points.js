@@ -14,7 +14,7 @@
 /** @typedef {{ from: number, to: number }} Span Both ends are included. */
 /** @typedef {{ kind: "time" | "revision", value: number } | { kind: "latest" }} Point */
 
-const TIME = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(:\d\d)?(?:\.(\d{1,9}))? ?(?:Z|UTC|([+-])([01]\d):?([0-5]\d))?$/i;
+const TIME = /^(\d{4}-\d\d-\d\d)[T ](\d\d:\d\d)(:\d\d)?(?:\.(\d{1,9}))? ?(?:Z|UTC|([+-])([01]\d)(?::?([0-5]\d))?)?$/i;
 
 /**
  * Formats a time for `--to-time`.

@@ -7,19 +7,10 @@
 //! This module needs no running cluster. `node` chooses the archiving member and turns a restored state into a member.
 
 pub mod archiver;
-mod format;
-mod maintain;
-mod restore;
+pub mod format;
+pub mod maintain;
+pub mod restore;
 pub mod settings;
-mod store;
+pub mod store;
 #[cfg(test)]
 pub(crate) mod tests;
-
-pub(crate) use format::protection;
-pub use format::{catalogue, layout, manifest, marker, report, seal, segment};
-pub use maintain::{copy, maintenance, prune, retention, schedule, trim, verify};
-pub(crate) use restore::{catch_up, mismatches};
-pub use restore::{plan, point_in_time, rebuild, stage};
-pub use store::{address, credentials, probe, repository, target, transfer};
-#[cfg(test)]
-use tests::{faults, sample};

@@ -6,9 +6,9 @@ use super::backup::{Lookup, target_settings};
 use super::declared::{self, DECLARE};
 use super::error::{ConfigError, invalid};
 use super::settings::NodeSettings;
-use crate::backup::address::normal;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::StoreProvider;
+use crate::backup::store::address::normal;
+use crate::backup::store::target::StoreProvider;
 use crate::node::{ArchiveConfig, DeclarationParser, OffsiteRule};
 
 /// The maximum number of backup targets.

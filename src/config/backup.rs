@@ -15,14 +15,14 @@ use serde::{Deserialize, Deserializer};
 use super::error::ConfigError;
 use super::paths;
 use super::values::{Name, Rate, Size, Span};
-use crate::backup::credentials::Credentials;
-use crate::backup::maintenance::MaintenanceSettings;
-use crate::backup::retention::RetentionPolicy;
-use crate::backup::schedule::Schedule;
-use crate::backup::seal::Recipients;
+use crate::backup::format::seal::Recipients;
+use crate::backup::maintain::maintenance::MaintenanceSettings;
+use crate::backup::maintain::retention::RetentionPolicy;
+use crate::backup::maintain::schedule::Schedule;
+use crate::backup::maintain::verify::Level;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::{self, Options};
-use crate::backup::verify::Level;
+use crate::backup::store::credentials::Credentials;
+use crate::backup::store::target::{self, Options};
 
 /// The default schedule for full snapshots.
 const FULL_DEFAULT: &str = "0 3 * * *";

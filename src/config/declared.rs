@@ -7,8 +7,8 @@
 use super::backup::{BackupBlock, Lookup, target_settings};
 use super::file::without_values;
 use super::paths;
-use crate::backup::credentials::Credentials;
 use crate::backup::settings::TargetSettings;
+use crate::backup::store::credentials::Credentials;
 use crate::node::DeclarationParser;
 use crate::types::redact_urls;
 

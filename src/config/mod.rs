@@ -27,7 +27,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-pub(crate) use crate::backup::credentials::read as credentials;
+pub(crate) use crate::backup::store::credentials::read as credentials;
 pub(crate) use archive::archive_config;
 pub(crate) use backup::BackupBlock;
 pub use backup::{Data, Direction, StoreOptions};

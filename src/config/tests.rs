@@ -400,7 +400,7 @@ fn maintenance_settings_of_a_backup_target_are_applied() {
     assert_eq!((all.level.number(), all.prune.to_string().as_str()), (4, "0 1 * * *"));
     let keep = all.keep.unwrap();
     assert_eq!((keep.window, keep.daily, keep.monthly), (Duration::from_hours(30 * 24), 7, 0));
-    let (_, public) = crate::backup::seal::Identities::generate();
+    let (_, public) = crate::backup::format::seal::Identities::generate();
     let sealed = backup_refusal(&format!("verify_level = 3\nrecipients = ['{public}']"));
     assert!(sealed.contains("can't be read without a private key; give identity_file"), "{sealed}");
 }
@@ -411,7 +411,7 @@ fn drills_are_on_by_default_if_the_node_can_decrypt_the_archive() {
         let text = format!("[[backup]]\nname = 'a'\nurl = 's3://bucket/a'\n{more}");
         resolve(&text).unwrap().archive.places[0].drill.as_ref().map(ToString::to_string)
     };
-    let (_, public) = crate::backup::seal::Identities::generate();
+    let (_, public) = crate::backup::format::seal::Identities::generate();
     let sealed = format!("recipients = ['{public}']");
     assert_eq!(drill("").as_deref(), Some("0 4 * * 0"));
     assert_eq!(drill("drill = '0 5 1 * *'").as_deref(), Some("0 5 1 * *"));

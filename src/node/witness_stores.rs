@@ -9,9 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::archiving::{ArchiveConfig, DeclarationParser};
-use crate::backup::probe::race::{self, NOT_ATOMIC, RaceReport};
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::target::{StoreProvider, folder_of};
+use crate::backup::store::probe::race::{self, NOT_ATOMIC, RaceReport};
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::target::{StoreProvider, folder_of};
 use crate::host;
 use crate::raft::{RaceOutcome, WitnessLocation, WitnessStore, WitnessStores};
 use crate::transport::BoxFuture;
@@ -181,7 +181,7 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
-    use crate::backup::target::open_existing;
+    use crate::backup::store::target::open_existing;
 
     #[test]
     fn a_path_and_a_file_url_open_a_directory() {

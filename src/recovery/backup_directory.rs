@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::error::Error;
-use crate::backup::address::normal;
-use crate::backup::layout::REPOSITORY;
-use crate::backup::repository::Repository;
-use crate::backup::repository::directory::{DirectoryId, ID_FILE};
-use crate::backup::{marker, probe};
+use crate::backup::format::layout::REPOSITORY;
+use crate::backup::format::marker;
+use crate::backup::store::address::normal;
+use crate::backup::store::probe;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::repository::directory::{DirectoryId, ID_FILE};
 use crate::client::Client;
 use crate::wire::BackupInfo;
 use crate::{clock, host};

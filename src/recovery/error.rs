@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-use crate::backup::catalogue::CatalogueError;
-use crate::backup::manifest::ManifestError;
-use crate::backup::marker::MarkerError;
-use crate::backup::plan::PlanError;
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::seal::OpenError;
-use crate::backup::stage::StageError;
-use crate::backup::transfer::FetchError;
+use crate::backup::format::catalogue::CatalogueError;
+use crate::backup::format::manifest::ManifestError;
+use crate::backup::format::marker::MarkerError;
+use crate::backup::format::seal::OpenError;
+use crate::backup::restore::plan::PlanError;
+use crate::backup::restore::stage::StageError;
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::transfer::FetchError;
 use crate::config::ConfigError;
 use crate::config::secret_file::MissingSecretFile;
 use crate::node::{DirectoryError, RecoverError, RestoreError};

@@ -3,7 +3,7 @@
 use super::error::Error;
 use super::observer::Observer;
 use super::witness::OldWitness;
-use crate::backup::target::Options;
+use crate::backup::store::target::Options;
 use crate::node::DeclarationParser;
 use crate::raft::WitnessLocation;
 

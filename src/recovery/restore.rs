@@ -16,14 +16,14 @@ use super::observer::Observer;
 use super::rules::{Choices, OldData};
 use super::safeguards::{Conclusion, Safeguards, Surroundings};
 use super::warnings::{warn_of_clock, warn_of_mismatches};
-use crate::backup::catalogue::Catalogue;
-use crate::backup::layout::cluster_name;
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::{self, Plan, RestorePoint};
-use crate::backup::rebuild::ReplaySummary;
-use crate::backup::repository::Repository;
-use crate::backup::stage::StagedFiles;
-use crate::backup::target::Options;
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::layout::cluster_name;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::{self, Plan, RestorePoint};
+use crate::backup::restore::rebuild::ReplaySummary;
+use crate::backup::restore::stage::StagedFiles;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::target::Options;
 use crate::clock;
 use crate::node::{
     BuiltRestore, DeclarationParser, NewCluster, OverlappedRestore, Restorable, RestoreDirectory, RestoredCluster,

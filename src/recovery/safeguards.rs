@@ -13,7 +13,7 @@ use super::node::nodes::{self, Nodes};
 use super::observer::Observer;
 use super::rules::{Address, Choices, Findings, OldData, Purpose};
 use super::warnings::warn_unfenced;
-use crate::backup::target::Options;
+use crate::backup::store::target::Options;
 use crate::net::names::{Names, Server, split_address};
 use crate::node::{DeclarationParser, StoredMember};
 use crate::raft::{RecoveredState, WitnessLocation};

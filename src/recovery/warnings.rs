@@ -1,10 +1,10 @@
 //! Warnings about an archive or a new cluster, which several procedures give.
 
 use super::observer::Observer;
-use crate::backup::maintenance::ArchiveHealth;
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::Plan;
-use crate::backup::repository::Repository;
+use crate::backup::maintain::maintenance::ArchiveHealth;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::Plan;
+use crate::backup::store::repository::Repository;
 use crate::clock;
 use crate::node::NewCluster;
 use crate::raft::{SalvageReport, WitnessLocation};

@@ -2,8 +2,8 @@
 
 use super::archive::stores::connect;
 use super::error::Error;
-use crate::backup::repository::Repository;
-use crate::backup::target::Options;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::target::Options;
 use crate::node::{ArchiveLocation, DeclarationParser};
 use crate::raft::WitnessLocation;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::process::Command;
 
-use quorate::internals::backup::seal::Identities;
+use quorate::internals::backup::format::seal::Identities;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use quorate::internals::backup::seal::Identities;
+use quorate::internals::backup::format::seal::Identities;
 use quorate::wire::{AlarmInfo, AlarmsReply};
 use tokio::time::{Instant, sleep};
 

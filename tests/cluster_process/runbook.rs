@@ -7,8 +7,8 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use quorate::internals::backup::layout::cluster_name;
-use quorate::internals::backup::seal::Identities;
+use quorate::internals::backup::format::layout::cluster_name;
+use quorate::internals::backup::format::seal::Identities;
 use quorate::internals::clock;
 use quorate::internals::rfc3339;
 use quorate::types::{ClusterId, WallTime};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate::client::{Client, Expiry, ListOptions, ReadOptions, WatchOptions, WriteOptions};
-use quorate::internals::backup::seal::{Identities, Recipients};
+use quorate::internals::backup::format::seal::{Identities, Recipients};
 use quorate::types::{Key, KeyRange, LeaseId, Selector};
 use quorate::wire::{Record, WatchEvent, WatchMessage};
 #[cfg(target_os = "linux")]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command as Process, Stdio};
 use std::time::Duration;
 
-use quorate::internals::backup::layout::cluster_name;
+use quorate::internals::backup::format::layout::cluster_name;
 use quorate::types::ClusterId;
 use quorate::wire::{AlarmInfo, AlarmsReply, BackupInfo, BackupOrigin, BackupsReply, Problem};
 use serde_json::{Value, json};

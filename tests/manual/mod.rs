@@ -13,7 +13,7 @@ mod site;
 
 use std::path::Path;
 
-use quorate::internals::backup::seal::Identities;
+use quorate::internals::backup::format::seal::Identities;
 
 use crate::manual::pages::Block;
 

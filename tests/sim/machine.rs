@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use axum::Router;
 use parking_lot::Mutex;
-use quorate::internals::backup::credentials::Credentials;
-use quorate::internals::backup::maintenance::MaintenanceSettings;
-use quorate::internals::backup::seal::Recipients;
+use quorate::internals::backup::format::seal::Recipients;
+use quorate::internals::backup::maintain::maintenance::MaintenanceSettings;
+use quorate::internals::backup::maintain::verify::Level;
 use quorate::internals::backup::settings::TargetSettings;
-use quorate::internals::backup::target::StoreProvider;
-use quorate::internals::backup::verify::Level;
+use quorate::internals::backup::store::credentials::Credentials;
+use quorate::internals::backup::store::target::StoreProvider;
 use quorate::internals::clock::Instant;
 use quorate::internals::host::SimulatedHost;
 use quorate::internals::node::{

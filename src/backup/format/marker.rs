@@ -246,7 +246,7 @@ mod tests {
     use object_store::path::Path;
 
     use super::*;
-    use crate::backup::faults::{Fault, Faults};
+    use crate::backup::tests::faults::{Fault, Faults};
 
     fn repository() -> Repository {
         Repository::new(Arc::new(InMemory::new()), Path::from("some/prefix"), "memory:")

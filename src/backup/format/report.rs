@@ -232,7 +232,7 @@ pub async fn newest(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::Faults;
+    use crate::backup::tests::faults::Faults;
 
     const CLUSTER: ClusterId = ClusterId::new(7);
 

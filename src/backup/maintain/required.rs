@@ -59,7 +59,7 @@ impl RequiredObjects {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::{Fault, Faults};
+    use crate::backup::tests::faults::{Fault, Faults};
 
     #[tokio::test]
     async fn a_log_object_is_missing_only_if_a_lookup_confirms_it() {

@@ -73,11 +73,11 @@ pub(in crate::backup) async fn thaw_error(
 
 #[cfg(test)]
 mod tests {
-    use crate::backup::faults::{Fault, Faults};
     use crate::backup::format::seal::{Identities, Recipients};
     use crate::backup::restore::plan::{RestorePoint, plan};
     use crate::backup::restore::stage::Stage;
-    use crate::backup::sample::Archive;
+    use crate::backup::tests::faults::{Fault, Faults};
+    use crate::backup::tests::sample::Archive;
 
     #[tokio::test]
     async fn a_restore_names_all_objects_that_it_needs_thawed() {

@@ -188,7 +188,7 @@ fn probe_error(repository: &Repository, right: &'static str, error: StoreError) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::{Fault, Faults};
+    use crate::backup::tests::faults::{Fault, Faults};
 
     #[tokio::test]
     async fn a_correct_store_passes_repeated_probes() {

@@ -568,7 +568,7 @@ mod tests {
     use object_store::memory::InMemory;
 
     use super::*;
-    use crate::backup::faults::{Fault, Faults};
+    use crate::backup::tests::faults::{Fault, Faults};
     use crate::clock;
 
     #[tokio::test]

@@ -8,8 +8,8 @@ use std::sync::LazyLock;
 use serde_json::{Value, json};
 
 use super::location::Location;
-use crate::backup::layout::cluster_name;
-use crate::backup::verify::{Level, Progress, Report, Severity};
+use crate::backup::format::layout::cluster_name;
+use crate::backup::maintain::verify::{Level, Progress, Report, Severity};
 use crate::cli::Failure;
 use crate::cli::failure::Exit;
 use crate::cli::support::connect::Global;

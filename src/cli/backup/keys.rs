@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use serde_json::{Value, json};
 
 use super::location::Location;
-use crate::backup::seal::Identities;
+use crate::backup::format::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields;

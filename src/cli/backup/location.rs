@@ -5,9 +5,9 @@
 
 use serde_json::Value;
 
-use crate::backup::layout::cluster_name;
-use crate::backup::repository::Repository;
-use crate::backup::target::{Options, folder_of};
+use crate::backup::format::layout::cluster_name;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::target::{Options, folder_of};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::repository::{ClusterArg, StoreArgs};

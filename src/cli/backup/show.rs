@@ -5,12 +5,12 @@
 use serde_json::{Value, json};
 
 use super::location::Location;
-use crate::backup::catalogue::Catalogue;
-use crate::backup::layout::{cluster_name, is_encrypted};
-use crate::backup::manifest::Object;
-use crate::backup::plan;
-use crate::backup::report::{self, ReportKind, StoredReport};
-use crate::backup::repository::Repository;
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::layout::{cluster_name, is_encrypted};
+use crate::backup::format::manifest::Object;
+use crate::backup::format::report::{self, ReportKind, StoredReport};
+use crate::backup::restore::plan;
+use crate::backup::store::repository::Repository;
 use crate::cli::output::known;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size, time};

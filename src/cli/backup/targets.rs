@@ -8,7 +8,7 @@
 use serde_json::{Map, Number, Value, json};
 
 use super::location::Location;
-use crate::backup::target::{folder_of, redacted};
+use crate::backup::store::target::{folder_of, redacted};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::repository::StoreArgs;

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use self::report::{consequences, fields, text, warning_fields, warning_lines};
 use super::next_steps;
 use super::safeguards::{SafeguardArgs, access_fields, conclusion_fields};
-use crate::backup::target::Options;
+use crate::backup::store::target::Options;
 use crate::cli::Failure;
 use crate::cli::output::{Format, print_text};
 use crate::cli::support::connect::Global;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use super::undo::UndoScope;
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::{Plan, RestorePoint};
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::{Plan, RestorePoint};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size};

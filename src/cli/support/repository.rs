@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::progress::Console;
-use crate::backup::plan::RestorePoint;
-use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::target;
+use crate::backup::format::seal::Identities;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::target;
 use crate::cli::Failure;
 use crate::config::{StoreOptions, credentials, secret_file};
 use crate::recovery::{configured, replay};

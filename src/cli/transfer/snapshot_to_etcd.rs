@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use crate::backup::plan::RestorePoint;
+use crate::backup::restore::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;

@@ -12,10 +12,10 @@ use bytes::{Bytes, BytesMut};
 use super::context::ArchiverContext;
 use super::target::BackupTarget;
 use crate::audit::AuditLog;
-use crate::backup::layout::Layout;
-use crate::backup::marker::{self, MarkerError};
-use crate::backup::repository::Repository;
-use crate::backup::seal::{Recipients, SealWriter};
+use crate::backup::format::layout::Layout;
+use crate::backup::format::marker::{self, MarkerError};
+use crate::backup::format::seal::{Recipients, SealWriter};
+use crate::backup::store::repository::Repository;
 use crate::host;
 
 /// How often new records are copied.
@@ -113,8 +113,8 @@ mod tests {
 
     use super::*;
     use crate::audit::{ChainVerifier, Record};
-    use crate::backup::seal::{Identities, OpenReader};
-    use crate::backup::target::{self, Options};
+    use crate::backup::format::seal::{Identities, OpenReader};
+    use crate::backup::store::target::{self, Options};
 
     #[tokio::test]
     async fn each_audit_record_is_copied_once_and_the_copies_form_a_valid_hash_chain() {

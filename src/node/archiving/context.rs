@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use super::directories::Directories;
 use crate::audit::AuditLog;
-use crate::backup::target::StoreProvider;
+use crate::backup::store::target::StoreProvider;
 use crate::types::ClusterId;
 
 /// The node's identity and resources, shared by its archiver threads.

@@ -11,9 +11,10 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backup::archiver::ArchiverHandle;
-use crate::backup::repository::directory::{self, DirectoryGuard, DirectoryId, ID_FILE};
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::{address, marker, probe, target};
+use crate::backup::format::marker;
+use crate::backup::store::repository::directory::{self, DirectoryGuard, DirectoryId, ID_FILE};
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::{address, probe, target};
 use crate::clock::{self, Instant};
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;

@@ -23,12 +23,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::context::ArchiverContext;
 use super::target::{self, BackupTarget};
-use crate::backup::layout::cluster_name;
-use crate::backup::report::{self, ReportKind, ReportSummary};
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::schedule::Schedule;
+use crate::backup::format::layout::cluster_name;
+use crate::backup::format::report::{self, ReportKind, ReportSummary};
+use crate::backup::maintain::schedule::Schedule;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::Options;
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::target::Options;
 use crate::clock;
 use crate::latest_value;
 use crate::types::units::format_duration;
@@ -252,7 +252,7 @@ fn last_error_line(mut stderr: File) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::target;
+    use crate::backup::store::target;
 
     const MINUTE: u64 = 60_000;
 

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::ArchiveConfig;
-use crate::backup::credentials::Credentials;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::Options;
+use crate::backup::store::credentials::Credentials;
+use crate::backup::store::target::Options;
 use crate::node::datadir::files::write_file;
 use crate::types::redact_urls;
 

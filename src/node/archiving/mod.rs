@@ -62,7 +62,7 @@ use super::peer_call::{PeerRequest, Peers, Route};
 use super::request::WriteError;
 use super::verify::Verifier;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::StoreProvider;
+use crate::backup::store::target::StoreProvider;
 use crate::clock::{self, Instant};
 use crate::host::tasks::Task;
 use crate::latest_value;

@@ -7,7 +7,7 @@
 use super::target::BackupTarget;
 use super::verdict::{Refusal, Verdict};
 use super::{Archiving, PEER_TIMEOUT, selection};
-use crate::backup::protection::Protection;
+use crate::backup::format::protection::Protection;
 
 /// The members' settings for one target, from their last statuses.
 #[derive(Debug, Clone, Copy, Default)]

@@ -10,8 +10,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::rollback;
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
-use crate::backup::segment::StateMark;
-use crate::backup::transfer::ContentOpener;
+use crate::backup::format::segment::StateMark;
+use crate::backup::store::transfer::ContentOpener;
 use crate::clock;
 use crate::encryption;
 use crate::node::datadir::directory::Directory;

@@ -15,12 +15,12 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::messages::{ArchivedPosition, ArchivedSnapshot, ArchivingFailure, PeerTargetStatus, VerificationStatus};
 use super::verdict::{ADVICE, Verdict};
 use super::window_requests::WindowRequests;
-use crate::backup::address;
 use crate::backup::archiver::{ArchiverHandle, ArchiverStatus};
-use crate::backup::maintenance::ArchiveHealth;
-use crate::backup::repository::Repository;
+use crate::backup::maintain::maintenance::ArchiveHealth;
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::{self, Options, StoreProvider};
+use crate::backup::store::address;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::target::{self, Options, StoreProvider};
 use crate::clock::{self, Instant};
 use crate::types::{LogIndex, LogPosition, WallTime};
 use crate::{host, latest_value};
@@ -317,7 +317,7 @@ mod tests {
 
     use super::*;
     use crate::backup::archiver::EXPOSURE_BUCKETS;
-    use crate::backup::credentials::Credentials;
+    use crate::backup::store::credentials::Credentials;
     use crate::types::{NodeId, Term};
 
     #[test]

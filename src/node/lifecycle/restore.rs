@@ -20,10 +20,10 @@ pub(crate) use builder::ClusterBuilder;
 pub(crate) use overlapped::{BuiltRestore, OverlappedRestore};
 
 use super::recover::{FIRST_ID, RecoverError, UnfinishedRecovery, another_cluster};
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::RestorePoint;
-use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
-use crate::backup::stage::StagedFiles;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::restore::rebuild::{self, RebuildError, ReplaySummary};
+use crate::backup::restore::stage::StagedFiles;
 use crate::node::datadir::directory::{Directory, Identity, RESTORE_STAGE, write_identity};
 use crate::node::datadir::error::DirectoryError;
 use crate::node::datadir::files;

@@ -5,7 +5,7 @@
 use super::adding::{NO_ID, id_of};
 use super::plan::{Plan, name_of};
 use super::{Change, ChangeOptions, ChangeOutcome, MemberError, MemberRef, Membership, NewMember, outcome_of};
-use crate::backup::address;
+use crate::backup::store::address;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::raft::{Roster, WitnessLocation};

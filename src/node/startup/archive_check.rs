@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::backup::marker::{self, MarkerError};
+use crate::backup::format::marker::{self, MarkerError};
 use crate::backup::settings::TargetSettings;
-use crate::backup::target::StoreProvider;
+use crate::backup::store::target::StoreProvider;
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::archiving::ArchiveConfig;

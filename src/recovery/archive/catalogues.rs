@@ -1,11 +1,11 @@
 //! Reads the catalogues of the clusters in a repository, and selects one.
 
-use crate::backup::catalogue::{Catalogue, CatalogueError, ChainGap};
-use crate::backup::layout::cluster_name;
-use crate::backup::marker;
-use crate::backup::plan::revision_max_of;
-use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
+use crate::backup::format::catalogue::{Catalogue, CatalogueError, ChainGap};
+use crate::backup::format::layout::cluster_name;
+use crate::backup::format::marker;
+use crate::backup::format::seal::Identities;
+use crate::backup::restore::plan::revision_max_of;
+use crate::backup::store::repository::Repository;
 use crate::recovery::error::{Error, catalogue_failure, marker_failure};
 use crate::recovery::observer::Observer;
 use crate::types::units::rfc3339;

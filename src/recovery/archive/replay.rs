@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::backup::catalogue::Catalogue;
-use crate::backup::layout::is_encrypted;
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::Plan;
-use crate::backup::rebuild::{RebuildError, ReplaySummary};
-use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::stage::{Progress, Stage, StagedFiles};
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::layout::is_encrypted;
+use crate::backup::format::seal::Identities;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::Plan;
+use crate::backup::restore::rebuild::{RebuildError, ReplaySummary};
+use crate::backup::restore::stage::{Progress, Stage, StagedFiles};
+use crate::backup::store::repository::Repository;
 use crate::config::secret_file;
 use crate::node::{self, RestoreError};
 use crate::recovery::error::{Error, stage_failure};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::backup::catalogue::{Catalogue, CatalogueError};
-use crate::backup::marker::MarkerError;
-use crate::backup::repository::{Repository, StoreError};
-use crate::backup::target::{self, Options};
+use crate::backup::format::catalogue::{Catalogue, CatalogueError};
+use crate::backup::format::marker::MarkerError;
+use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::target::{self, Options};
 use crate::node::ArchiveLocation;
 use crate::recovery::error::Error;
 use crate::types::ClusterId;

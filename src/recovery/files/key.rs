@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::backup::catalogue::Catalogue;
+use crate::backup::format::catalogue::Catalogue;
 use crate::config::{KeyFrom, NodeSettings, secret_file};
 use crate::encryption::{self, KEYRING, KeySource, Keyring, MasterKeys};
 use crate::node::{self, DirectoryError};

@@ -1,7 +1,7 @@
 //! The plan that the operator confirms before `quorate node recover` changes anything.
 
-use crate::backup::plan::RestorePoint;
-use crate::backup::point_in_time::ClockAnomaly;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::restore::point_in_time::ClockAnomaly;
 use crate::recovery::access::AccessPlan;
 use crate::recovery::fence::FencePlan;
 use crate::types::{ClusterId, LogPosition, WallTime};

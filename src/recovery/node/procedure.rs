@@ -8,7 +8,7 @@ use super::check::{self, Check};
 use super::nodes;
 use super::plan::{Plan, Source};
 use super::site::Site;
-use crate::backup::plan::RestorePoint;
+use crate::backup::restore::plan::RestorePoint;
 use crate::node::{
     self, Directory, DirectoryError, NewCluster, RecoverError, RecoverOptions, RecoverySource, StoredMember, Survivor,
 };

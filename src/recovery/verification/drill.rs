@@ -8,11 +8,11 @@ use std::time::Duration;
 use rand::RngExt as _;
 
 use super::{ArchiveCheck, disk_space, trial_node};
-use crate::backup::catalogue::Catalogue;
-use crate::backup::plan::{self, Plan, RestorePoint, Window};
-use crate::backup::rebuild::ReplaySummary;
-use crate::backup::report::{ReportKind, StoredReport};
-use crate::backup::segment::StateMark;
+use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::report::{ReportKind, StoredReport};
+use crate::backup::format::segment::StateMark;
+use crate::backup::restore::plan::{self, Plan, RestorePoint, Window};
+use crate::backup::restore::rebuild::ReplaySummary;
 use crate::clock;
 use crate::node::{BuildMemory, Restorable, RestoreDirectory};
 use crate::recovery::catalogues;

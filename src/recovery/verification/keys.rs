@@ -1,10 +1,10 @@
 //! `quorate backup keys check`: tries private keys on the objects of an archive.
 
-use crate::backup::layout::is_encrypted;
-use crate::backup::manifest::Object;
-use crate::backup::repository::Repository;
-use crate::backup::seal::Identities;
-use crate::backup::transfer;
+use crate::backup::format::layout::is_encrypted;
+use crate::backup::format::manifest::Object;
+use crate::backup::format::seal::Identities;
+use crate::backup::store::repository::Repository;
+use crate::backup::store::transfer;
 use crate::recovery::catalogues;
 use crate::recovery::error::{Error, store_failure};
 use crate::types::ClusterId;

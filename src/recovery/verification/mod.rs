@@ -11,8 +11,8 @@ mod verify;
 use std::path::PathBuf;
 
 use super::observer::Observer;
-use crate::backup::report::{self, StoredReport};
-use crate::backup::repository::Repository;
+use crate::backup::format::report::{self, StoredReport};
+use crate::backup::store::repository::Repository;
 use crate::types::ClusterId;
 
 /// One cluster's archive, and how it is checked.

@@ -1,9 +1,9 @@
 //! `quorate backup verify`: checks an archive for missing and corrupt data, at one of four levels.
 
 use super::ArchiveCheck;
-use crate::backup::layout::is_encrypted;
-use crate::backup::repository::Repository;
-use crate::backup::verify::{self, Level, Progress, Report, VerifyError, VerifyOptions};
+use crate::backup::format::layout::is_encrypted;
+use crate::backup::maintain::verify::{self, Level, Progress, Report, VerifyError, VerifyOptions};
+use crate::backup::store::repository::Repository;
 use crate::clock;
 use crate::recovery::catalogues;
 use crate::recovery::error::{Error, ErrorKind, marker_failure, store_failure};

@@ -1,4 +1,4 @@
-//! The ids of the directories that the cluster archives to (`backup::repository::directory`).
+//! The ids of the directories that the cluster archives to (`backup::store::repository::directory`).
 //!
 //! An unmounted mount point looks like a new directory. These records distinguish the two, on every member. A restored
 //! or recovered cluster has the records of the point that it starts from. They are never removed.

@@ -21,12 +21,12 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::layout::Kind;
 use crate::backup::format::manifest::Object;
 use crate::backup::format::seal::{Identities, OpenReader, Recipients};
 use crate::backup::format::segment::{SegmentReader, StateMark};
 use crate::backup::store::target;
+use crate::backup::tests::faults::{Fault, Faults};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::{Batch, LogContent, LogEntry, PinnedState, Principal, StateConfig, StateMachine, Txn, TxnOp};

@@ -40,8 +40,8 @@ impl Catalogue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::Faults;
     use crate::backup::format::catalogue::BASE_EVERY;
+    use crate::backup::tests::faults::Faults;
 
     #[tokio::test]
     async fn a_chain_is_read_up_to_its_first_gap_after_the_newest_base_manifest() {

@@ -66,8 +66,8 @@ async fn look_up(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::{Fault, Faults};
     use crate::backup::format::catalogue::{Catalogue, CatalogueError, missing};
+    use crate::backup::tests::faults::{Fault, Faults};
 
     #[tokio::test]
     async fn manifests_that_a_listing_omits_are_found() {

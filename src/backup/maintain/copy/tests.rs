@@ -3,10 +3,10 @@
 use std::cell::Cell;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::maintain::verify::{self, Level, Report, VerifyError, VerifyOptions};
-use crate::backup::sample::{Archive, CLUSTER, Sample};
 use crate::backup::store::transfer::store_entries;
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{Archive, CLUSTER, Sample};
 
 async fn check(repository: &Repository, identities: &Identities, sample: &Sample) -> Report {
     let scope = VerifyOptions { level: Level::Replay, identities, scratch: sample.folder.path() };

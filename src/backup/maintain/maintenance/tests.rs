@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::catalogue::{BASE_EVERY, Catalogue};
 use crate::backup::format::seal::Recipients;
-use crate::backup::sample::{Archive, CLUSTER};
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{Archive, CLUSTER};
 
 const MINUTE: u64 = 60_000;
 

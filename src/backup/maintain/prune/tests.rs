@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::catalogue::BASE_EVERY;
 use crate::backup::format::layout::{Kind, REPOSITORY};
 use crate::backup::format::seal::{Identities, Recipients};
 use crate::backup::maintain::verify::{Level, VerifyOptions};
-use crate::backup::sample::{Archive, BEGAN, CLUSTER, Sample};
 use crate::backup::store::transfer::{self, store_entries};
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{Archive, BEGAN, CLUSTER, Sample};
 
 const ONLY_NEWEST: RetentionPolicy =
     RetentionPolicy { window: Duration::ZERO, hourly: 0, daily: 0, weekly: 0, monthly: 0, object_lock: Duration::ZERO };

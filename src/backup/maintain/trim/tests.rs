@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::manifest::Object;
 use crate::backup::format::seal::Recipients;
-use crate::backup::sample::{Archive, CLUSTER};
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{Archive, CLUSTER};
 use crate::clock;
 
 const LAYOUT: Layout = Layout::new(CLUSTER);

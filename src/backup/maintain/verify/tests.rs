@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use sha2::{Digest as _, Sha256};
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::manifest::{Manifest, ManifestState, Sha};
 use crate::backup::format::seal::Recipients;
-use crate::backup::sample::{Archive, CLUSTER, Sample};
 use crate::backup::store::transfer::{store_entries, store_snapshot};
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{Archive, CLUSTER, Sample};
 use crate::codec::framed;
 
 const LEVELS: [Level; 4] = [Level::Exist, Level::Chain, Level::Content, Level::Replay];
@@ -153,7 +153,7 @@ async fn a_modified_corrupt_or_missing_manifest_in_mid_chain_fails_verification(
 #[tokio::test]
 async fn a_manifest_missing_before_a_base_manifest_is_detected_at_verification_level_2() {
     let mut setup = setup(false).await;
-    for _ in 0..crate::backup::catalogue::BASE_EVERY {
+    for _ in 0..crate::backup::format::catalogue::BASE_EVERY {
         setup.archive.catalogue.append(&setup.archive.repository, "n1", vec![], vec![]).await.unwrap();
     }
     let name = Layout::new(CLUSTER).manifest(100);

@@ -89,8 +89,8 @@ pub(crate) fn refusal(repository: &Repository) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::faults::Faults;
     use crate::backup::format::marker;
+    use crate::backup::tests::faults::Faults;
 
     #[test]
     fn only_a_replacement_replaces_and_only_for_five_minutes() {

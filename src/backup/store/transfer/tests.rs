@@ -3,9 +3,9 @@
 use std::fs;
 
 use super::*;
-use crate::backup::faults::{Fault, Faults};
 use crate::backup::format::segment::SegmentReader;
-use crate::backup::sample::{CLUSTER, Sample, position};
+use crate::backup::tests::faults::{Fault, Faults};
+use crate::backup::tests::sample::{CLUSTER, Sample, position};
 use crate::state::snapshot;
 
 fn keys() -> [(Identities, Recipients); 2] {

@@ -10,8 +10,8 @@ use std::pin::pin;
 use futures::TryStreamExt as _;
 
 use crate::audit;
-use crate::backup::layout::{Layout, is_encrypted};
-use crate::backup::seal::{Identities, OpenError, OpenReader};
+use crate::backup::format::layout::{Layout, is_encrypted};
+use crate::backup::format::seal::{Identities, OpenError, OpenReader};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};

@@ -14,7 +14,7 @@ use super::files::{self, CA, CA_KEY, CREDENTIALS, NewFolders, OPERATOR, SYNC_FIL
 use super::folders::{self, Changes, Renewal};
 use super::node::{self, Node};
 use super::stores::{self, Witness};
-use crate::backup::seal::Identities;
+use crate::backup::format::seal::Identities;
 use crate::cli::access::tls::CA_DAYS;
 use crate::cli::{Failure, context};
 use crate::config::{Name, Span};

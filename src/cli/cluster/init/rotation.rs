@@ -15,7 +15,7 @@ use super::cluster::Cluster;
 use super::cluster::{KeyKind, Rotation};
 use super::files::{self, BACKUP_KEY, CA, CA_KEY, usage};
 use super::folders::{self, Changes, Renewal};
-use crate::backup::seal::Identities;
+use crate::backup::format::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::access::tls::CA_DAYS;
 use crate::tls::CertificateAuthority;

@@ -8,7 +8,7 @@ use super::files::{self, BACKUP_KEY, CA, CREDENTIALS, MIRROR_CA, MIRROR_IDENTITY
 use super::folders::RETIRED_KEYS;
 use super::node::Node;
 use super::stores::Witness;
-use crate::backup::target;
+use crate::backup::store::target;
 use crate::types::escape::quoted;
 
 /// Numbered steps, each with its commands.

@@ -6,7 +6,7 @@ use std::path::Path;
 use super::cluster::Cluster;
 use super::files::{self, CREDENTIALS, WITNESS_CREDENTIALS, installed, usage};
 use super::node;
-use crate::backup::{address, credentials, target};
+use crate::backup::store::{address, credentials, target};
 use crate::cli::Failure;
 use crate::config::{BackupBlock, secret_file};
 

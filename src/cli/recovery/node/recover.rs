@@ -8,8 +8,8 @@ use serde_json::json;
 
 use super::ConfigArg;
 use super::report::{self, Report};
-use crate::backup::plan::RestorePoint;
-use crate::backup::seal::Identities;
+use crate::backup::format::seal::Identities;
+use crate::backup::restore::plan::RestorePoint;
 use crate::cli::recovery::recover::salvage_fields;
 use crate::cli::recovery::safeguards::{SafeguardArgs, access_fields};
 use crate::cli::support::connect::Global;

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use serde::Deserialize;
 use serde_json::json;
 
-use crate::backup::plan::RestorePoint;
+use crate::backup::restore::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::Exit;
 use crate::cli::recovery::restore;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::backup::target::redacted;
+use crate::backup::store::target::redacted;
 use crate::cli::support::fields::{self, Field, size, time};
 use crate::node::{NewCluster, Survivor};
 use crate::raft::{SalvageReport, Survey};

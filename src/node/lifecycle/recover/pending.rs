@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 
 use super::{NewCluster, RecoverError, RecoverOptions, Survivor, another_cluster, old_data_folder};
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::RestorePoint;
-use crate::backup::rebuild::{self, RebuildError, ReplaySummary, Step};
-use crate::backup::stage::StageError;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::restore::rebuild::{self, RebuildError, ReplaySummary, Step};
+use crate::backup::restore::stage::StageError;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation, Swap};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{RestoreDirectory, RestoreError};
-use crate::backup::rebuild;
+use crate::backup::restore::rebuild;
 use crate::clock;
 use crate::node::datadir::directory::{Identity, write_identity};
 use crate::node::datadir::files;

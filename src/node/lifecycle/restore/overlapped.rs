@@ -10,10 +10,10 @@ use std::path::Path;
 use tokio::task::JoinHandle;
 
 use super::{BuildMemory, Request, RestoreDirectory, RestoreError, RestoredCluster, build_state};
-use crate::backup::mismatches::HashMismatches;
-use crate::backup::plan::RestorePoint;
-use crate::backup::rebuild::{self, RebuildError, ReplaySummary};
-use crate::backup::stage::StagedFiles;
+use crate::backup::restore::mismatches::HashMismatches;
+use crate::backup::restore::plan::RestorePoint;
+use crate::backup::restore::rebuild::{self, RebuildError, ReplaySummary};
+use crate::backup::restore::stage::StagedFiles;
 use crate::node::datadir::files;
 use crate::node::datadir::lineage::Lineage;
 use crate::node::datadir::swap::{self, Preparation};

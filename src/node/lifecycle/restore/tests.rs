@@ -9,10 +9,10 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::*;
-use crate::backup::plan::{self, Plan};
-use crate::backup::repository::Repository;
-use crate::backup::seal::{Identities, Recipients};
-use crate::backup::stage::Stage;
+use crate::backup::format::seal::{Identities, Recipients};
+use crate::backup::restore::plan::{self, Plan};
+use crate::backup::restore::stage::Stage;
+use crate::backup::store::repository::Repository;
 use crate::backup::tests::history::{CLUSTER, EntrySpec, History, put, repository};
 use crate::clock;
 use crate::node::{

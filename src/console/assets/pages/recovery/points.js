@@ -1,4 +1,4 @@
-// Parses restore points, and checks whether an archive can restore them. The rules match `backup::plan`.
+// Parses restore points, and checks whether an archive can restore them. The rules match `backup::restore::plan`.
 
 /** @typedef {{ index: number, revision: number | null, time_unix_ms: number | null }} Position */
 /**

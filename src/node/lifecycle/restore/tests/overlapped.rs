@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt as _;
 
 use super::*;
-use crate::backup::stage::StageError;
+use crate::backup::restore::stage::StageError;
 use crate::encryption::DataFile;
 use crate::storage::growing_file::GrowingFile;
 

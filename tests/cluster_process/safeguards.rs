@@ -294,7 +294,8 @@ async fn a_copy_in_the_same_repository_stops_a_recovery_only_if_it_was_written_l
     cluster.start_all().await;
     run(&cluster.nodes[0], "", "put stayed yes --offsite").await;
     cluster.nodes.iter_mut().for_each(Member::kill);
-    with_warnings(&cluster, &line);
+    let (report, warnings) = with_warnings(&cluster, &line);
+    assert!(warnings.contains("has a higher revision, but is ignored"), "{report} {warnings}");
 }
 
 #[apply(concurrent_test!)]

@@ -21,7 +21,7 @@ use crate::raft::LogOutline;
 use crate::recovery::error::{Error, stage_failure};
 use crate::recovery::observer::Observer;
 use crate::types::units::rfc3339;
-use crate::types::{ClusterId, LogPosition, Revision};
+use crate::types::{ClusterId, LogPosition, Revision, WallTime};
 
 /// What the operator has given to choose and open archives.
 #[derive(Default)]
@@ -188,12 +188,15 @@ impl<'a> Archives<'a> {
             connect(location, &self.access.options, async |store| Ok(marker::clusters(store).await?)).await?;
         let catalogue = read_catalogue(&repository, survey.cluster).await?;
         let others = clusters.into_iter().filter(|cluster| *cluster != survey.cluster);
-        let inspect = async |cluster| (inspect_other(&repository, cluster, &catalogue, self.observer).await, cluster);
-        let others = join_all(others.map(inspect)).await;
+        let others = join_all(others.map(|cluster| inspect_other(&repository, cluster, self.observer))).await;
         let revision_max = revision_max_of(&catalogue);
-        let own_revision_max = revision_max.max(survey.revision_max());
-        let successors =
-            others.iter().filter(|((revision, is_outlived), _)| !is_outlived && *revision > own_revision_max);
+        let own =
+            ClusterSummary { revision: revision_max.max(survey.revision_max()), ..ClusterSummary::of(&catalogue) };
+        let mut successor = None;
+        for other in others.iter().flatten() {
+            other.warning(&own, repository.url()).iter().for_each(|warning| self.observer.warn(warning));
+            successor = successor.max(other.may_have_replaced(&own).then_some((other.revision, other.id)));
+        }
         let committed = survey.snapshot.iter().map(|file| file.position).chain(survey.committed);
         Ok(Comparison {
             repository,
@@ -201,8 +204,8 @@ impl<'a> Archives<'a> {
             last: catalogue.objects().map(|object| object.last.into()).max(),
             plan: CatchUpPlan::new(&catalogue, committed, |entry| self.outline.contains(entry)),
             revision_max,
-            others_revision_max: others.iter().map(|((revision, _), _)| *revision).max().unwrap_or_default(),
-            successor: successors.max().map(|(_, cluster)| *cluster),
+            others_revision_max: others.iter().flatten().map(|other| other.revision).max().unwrap_or_default(),
+            successor: successor.map(|(_, cluster)| cluster),
         })
     }
 
@@ -337,32 +340,95 @@ impl NewestArchive<'_> {
     }
 }
 
-/// The highest revision of another cluster in the repository, and whether it is a copy that `own` has outlived. A copy
-/// that was written later may have become production. Warns if that cluster may have replaced `own`.
-async fn inspect_other(
-    repository: &Repository,
-    cluster: ClusterId,
-    own: &Catalogue,
-    observer: &dyn Observer,
-) -> (Revision, bool) {
+/// Reads another cluster's archive in the same repository.
+async fn inspect_other(repository: &Repository, cluster: ClusterId, observer: &dyn Observer) -> Option<ClusterSummary> {
     let name = cluster_name(cluster);
-    let catalogue = match read_catalogue(repository, cluster).await {
-        Ok(catalogue) => catalogue,
-        Err(error) => {
-            observer.note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
-            return (Revision::ZERO, false);
-        }
+    let note = |error: &ReadFailure| {
+        observer.note(&format!("the revisions of cluster {name} are not considered: {}", error.reason));
     };
-    let last_write = |of: &Catalogue| plan(of, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
-    let later = last_write(&catalogue).zip(last_write(own)).filter(|(at, own)| at > own);
-    if let Some((at, _)) = later {
-        let origin = if catalogue.is_copy { "began as a rehearsal or another copy, and " } else { "" };
-        observer.warn(&format!(
-            "{} also holds cluster {name}, which {origin}was written later, at {}. If that cluster has \
-             replaced this one, this data is outdated: join that cluster, or run 'quorate restore --cluster {name}'",
-            repository.url(),
-            rfc3339(at)
-        ));
+    read_catalogue(repository, cluster).await.inspect_err(note).ok().as_ref().map(ClusterSummary::of)
+}
+
+/// The facts of an archived cluster that show whether it has replaced another one.
+struct ClusterSummary {
+    id: ClusterId,
+    revision: Revision,
+    /// `None` if the archive has no restorable point.
+    last_write: Option<WallTime>,
+    is_copy: bool,
+}
+
+impl ClusterSummary {
+    fn of(catalogue: &Catalogue) -> Self {
+        let last_write = plan(catalogue, RestorePoint::Latest).ok().map(|plan| plan.archived_until);
+        Self { id: catalogue.cluster(), revision: revision_max_of(catalogue), last_write, is_copy: catalogue.is_copy }
     }
-    (revision_max_of(&catalogue), catalogue.is_copy && later.is_none())
+
+    /// A copy may have become production, unless `own` is known to have been written after it.
+    fn may_have_replaced(&self, own: &Self) -> bool {
+        let is_outlived = self.is_copy && own.last_write.is_some() && self.last_write <= own.last_write;
+        self.revision > own.revision && !is_outlived
+    }
+
+    /// The warning about this cluster for a recovery of `own`.
+    fn warning(&self, own: &Self, url: &str) -> Option<String> {
+        let origin = if self.is_copy { "began as a rehearsal or another copy, and " } else { "" };
+        let finding = match (self.last_write, own.last_write) {
+            (Some(at), Some(own_at)) if at > own_at => format!("was written later, at {}", rfc3339(at)),
+            _ if !self.is_copy || self.revision <= own.revision => return None,
+            (_, None) => "may have been written later".to_owned(),
+            (_, Some(_)) => "has a higher revision, but is ignored because this cluster was written later".to_owned(),
+        };
+        let name = cluster_name(self.id);
+        Some(format!(
+            "{url} also holds cluster {name}, which {origin}{finding}. If that cluster has replaced this one, this \
+             data is outdated: join that cluster, or run 'quorate restore --cluster {name}'"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster(revision: u64, last_write: Option<u64>, is_copy: bool) -> ClusterSummary {
+        let id = ClusterId::new(revision);
+        let revision = Revision::new(revision);
+        ClusterSummary { id, revision, last_write: last_write.map(WallTime::new), is_copy }
+    }
+
+    #[test]
+    fn a_copy_may_have_replaced_a_cluster_whose_archive_has_no_restorable_point() {
+        let own = cluster(10, None, false);
+        for last_write in [Some(5), None] {
+            let copy = cluster(20, last_write, true);
+            assert!(copy.may_have_replaced(&own));
+            assert!(copy.warning(&own, "s3://b").unwrap().contains("another copy, and may have been written later"));
+        }
+        // The cluster that this one was recovered from.
+        for parent in [cluster(5, Some(5), false), cluster(5, Some(5), true)] {
+            assert_eq!((parent.may_have_replaced(&own), parent.warning(&own, "s3://b")), (false, None));
+        }
+    }
+
+    #[test]
+    fn an_outlived_copy_is_ignored_with_a_warning_if_its_revision_is_higher() {
+        let own = cluster(10, Some(5), false);
+        for last_write in [Some(4), Some(5), None] {
+            let copy = cluster(20, last_write, true);
+            assert!(!copy.may_have_replaced(&own));
+            assert!(copy.warning(&own, "s3://b").unwrap().contains("has a higher revision, but is ignored"));
+        }
+        assert_eq!(cluster(10, Some(4), true).warning(&own, "s3://b"), None);
+    }
+
+    #[test]
+    fn a_higher_revision_marks_a_successor_if_it_is_no_copy_or_was_written_later() {
+        let own = cluster(10, Some(5), false);
+        assert!(cluster(20, Some(4), false).may_have_replaced(&own));
+        for later in [cluster(20, Some(6), false), cluster(20, Some(6), true)] {
+            assert!(later.may_have_replaced(&own));
+            assert!(later.warning(&own, "s3://b").unwrap().contains("was written later, at 1970-01-01T00:00:00.006Z"));
+        }
+    }
 }

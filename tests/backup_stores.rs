@@ -29,7 +29,7 @@ use quorate::internals::backup::maintain::verify::{Level, Report, VerifyOptions,
 use quorate::internals::backup::store::probe::{ProbeError, probe};
 use quorate::internals::backup::store::repository::{Repository, StoreError};
 use quorate::internals::backup::store::target::{self, Options};
-use quorate::internals::backup::store::transfer::{store_entries, store_snapshot};
+use quorate::internals::backup::store::transfer::{UploadFile, store_entries, store_snapshot};
 use quorate::internals::clock;
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::snapshot::{self, SnapshotMeta};
@@ -150,7 +150,7 @@ async fn run_suite(url: &str) {
     // Large enough for a multipart upload, even after compression.
     history.write(20, 1_000_000);
     let (path, meta) = history.snapshot();
-    let full = store_snapshot(&repository, &path, &meta, &recipients, async |_| {}).await.unwrap();
+    let full = store_snapshot(&repository, UploadFile::at(&path), &meta, &recipients, async |_| {}).await.unwrap();
     assert!(full.bytes > 2 * 8 * 1024 * 1024);
     append(&repository, &mut catalogue, vec![full]).await;
     for size in [100, 1_000_000] {
@@ -175,7 +175,7 @@ async fn run_suite(url: &str) {
         object_lock: Duration::ZERO,
     };
     let (path, meta) = history.snapshot();
-    let full = store_snapshot(&repository, &path, &meta, &recipients, async |_| {}).await.unwrap();
+    let full = store_snapshot(&repository, UploadFile::at(&path), &meta, &recipients, async |_| {}).await.unwrap();
     append(&repository, &mut catalogue, vec![full]).await;
     let how = PruneOptions { keep: &keep, grace: prune::NAME_WITHIN, by: "test", lost: false, dry_run: false };
     let later = WallTime::new(clock::wall().get() + 2 * 60 * 60 * 1000);
@@ -339,7 +339,7 @@ async fn archived_objects_can_be_decoded_with_the_age_and_zstd_tools() {
     for recipients in [Recipients::parse(&identities.public()).unwrap(), Recipients::default()] {
         let mark = Some(history.mark());
         let log = store_entries(&repository, CLUSTER, None, entries.clone(), mark, &recipients).await.unwrap();
-        let full = store_snapshot(&repository, &path, &meta, &recipients, async |_| {}).await.unwrap();
+        let full = store_snapshot(&repository, UploadFile::at(&path), &meta, &recipients, async |_| {}).await.unwrap();
         for (object, expected) in [(log, plain.clone()), (full, std::fs::read(&path).unwrap())] {
             let file = folder.path().join("archive").join(&object.name);
             let mut zstd = Process::new("zstd");

@@ -12,7 +12,7 @@ use super::store::credentials::Credentials;
 use super::store::target::Options;
 
 /// The location, keys and schedules of one backup target.
-#[derive(Clone)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct TargetSettings {
     /// Its name; the same on every node.
     pub name: String,
@@ -60,35 +60,9 @@ impl fmt::Debug for TargetSettings {
             .field("name", &self.name)
             .field("url", &self.url)
             .field("options", &options)
-            .field("credentials", &self.credentials)
-            .field("recipients", &self.recipients)
-            .field("plaintext", &self.plaintext)
-            .field("log", &self.log)
-            .field("full", &self.full)
-            .field("flush_interval", &self.flush_interval)
-            .field("flush_bytes", &self.flush_bytes)
-            .field("merge_interval", &self.merge_interval)
-            .field("bandwidth", &self.bandwidth)
-            .field("durable", &self.durable)
-            .field("care", &self.care)
-            .field("drill", &self.drill)
-            .finish()
+            .finish_non_exhaustive()
     }
 }
-
-impl PartialEq for TargetSettings {
-    fn eq(&self, other: &Self) -> bool {
-        let plain = |one: &Self| {
-            let times = (one.flush_interval, one.merge_interval);
-            (one.log, one.flush_bytes, one.bandwidth, one.durable, times, one.recipients.names(), one.plaintext)
-        };
-        (&self.name, &self.url, &self.options, &self.full) == (&other.name, &other.url, &other.options, &other.full)
-            && (&self.care, &self.drill, &self.credentials) == (&other.care, &other.drill, &other.credentials)
-            && plain(self) == plain(other)
-    }
-}
-
-impl Eq for TargetSettings {}
 
 #[cfg(test)]
 impl TargetSettings {

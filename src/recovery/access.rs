@@ -445,7 +445,7 @@ impl Reader<'_> {
         let stage = Stage::open(&self.folder("stage")?).map_err(|error| Failure::from(&error))?;
         let fetched = self.observer.progress("fetching users", plan.bytes());
         let count = |progress: Progress| fetched(progress.bytes());
-        let staged = Box::pin(stage.fill(source.repository, plan, source.identities, count)).await;
+        let staged = Box::pin(stage.fill(source.repository, plan, source.identities, None, count)).await;
         let staged = staged.map_err(|error| Failure::from(&error))?;
         let target = plan.target;
         let built = replay::blocking(move || Ok(node::access_at(&staged, target, &folder.join("engine")))).await;

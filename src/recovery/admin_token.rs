@@ -95,8 +95,7 @@ fn withdraw(files: &RequestFiles) -> RecoveryError {
     if !files.claim() {
         return RecoveryError::Unknown("the node has read the request, but has not reported a result".to_owned());
     }
-    let why = "the node has not read the request; nothing was changed. It may still be starting, or run a version without \
-               'auth recover'";
+    let why = "the node has not read the request; nothing was changed. It may still be starting";
     RecoveryError::Unavailable(why.to_owned())
 }
 

@@ -145,7 +145,6 @@ impl From<RestoreError> for Error {
 pub(crate) fn store_failure(repository: &Repository, error: &StoreError) -> Error {
     let line = format!("{}: {error}", repository.url());
     match error {
-        _ if error.cold_class().is_some() => Error::usage(line),
         StoreError::Failed { .. } | StoreError::NoRoom { .. } => Error::unavailable(line),
         StoreError::Missing { .. } | StoreError::TooLarge { .. } => Error::corrupt(line),
         StoreError::Unauthenticated { .. }
@@ -153,6 +152,7 @@ pub(crate) fn store_failure(repository: &Repository, error: &StoreError) -> Erro
         | StoreError::NoBucket { .. }
         | StoreError::Region { .. }
         | StoreError::Clock { .. }
+        | StoreError::Cold { .. }
         | StoreError::Exists { .. } => Error::usage(line),
     }
 }

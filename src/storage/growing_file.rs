@@ -38,7 +38,7 @@ impl WriteProgress {
 }
 
 /// The writer's side. Dropping it before [`Self::complete`] aborts the reader.
-pub(crate) struct GrowingFile(Arc<WriteProgress>);
+pub struct GrowingFile(Arc<WriteProgress>);
 
 /// The reader's side. A read blocks until there are more bytes.
 pub(crate) struct GrowingFileReader {

@@ -14,7 +14,7 @@ use quorate::internals::backup::format::marker;
 use quorate::internals::backup::format::seal::{Identities, Recipients};
 use quorate::internals::backup::format::segment::StateMark;
 use quorate::internals::backup::store::target;
-use quorate::internals::backup::store::transfer::{store_entries, store_snapshot};
+use quorate::internals::backup::store::transfer::{UploadFile, store_entries, store_snapshot};
 use quorate::internals::clock;
 use quorate::internals::state::command::{Command, Operation};
 use quorate::internals::state::snapshot::{SnapshotMeta, SnapshotReader, inspect};
@@ -78,7 +78,7 @@ pub(crate) async fn archive(
     let meta = inspect(file).unwrap();
     let mut machine = loaded(file, &meta);
     let mut catalogue = Catalogue::empty(meta.cluster_id);
-    let full = store_snapshot(&repository, file, &meta, recipients, async |_| ()).await.unwrap();
+    let full = store_snapshot(&repository, UploadFile::at(file), &meta, recipients, async |_| ()).await.unwrap();
     catalogue.append(&repository, "n2", vec![full], vec![]).await.unwrap();
     let (mut previous, mut times) = (meta.position.unwrap(), BTreeMap::new());
     let mut now = clock::wall().get();

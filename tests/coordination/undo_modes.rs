@@ -7,7 +7,6 @@ use crate::coordination::mirrors::cli_output;
 use crate::coordination::syncs::{pairs, until};
 use crate::coordination::undo::{cli_failure, cli_json, delete, fill, send, start};
 use crate::coordination::users::{ask, node_with_auth, user};
-use crate::fake::{self, Server};
 use crate::http::{Http, refused};
 
 /// Writes pairs such as `a=1 b=2` under `p/` in one revision. A name without a value is deleted.
@@ -301,10 +300,6 @@ async fn a_wrong_or_forgotten_mode_never_rewinds() {
         cli_failure(&http, &format!("undo --prefix p/ --yes --change {change}"), 2, &["--change"]);
     }
     assert_eq!(http.revision().await, 1);
-
-    let unknown = http.get("/v1/undo?newer=1").await.text().await.unwrap();
-    let older_node = Server::script([fake::json(400, &unknown)]);
-    cli_failure(&Http::new(&older_node.url), "undo k --change 1 --yes", 1, &["can only rewind", "upgrade"]);
 }
 
 #[apply(current_thread_test!)]

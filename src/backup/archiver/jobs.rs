@@ -16,7 +16,7 @@ use crate::backup::maintain::required::RequiredObjects;
 use crate::backup::settings::TargetSettings;
 use crate::backup::store::log_object::LogObject;
 use crate::backup::store::repository::Repository;
-use crate::backup::store::transfer::{store_entries, store_snapshot_from};
+use crate::backup::store::transfer::{store_entries, store_snapshot};
 use crate::clock::{self, Instant};
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::{ClusterId, LogPosition, WallTime};
@@ -134,8 +134,7 @@ impl<S: LogSource> JobContext<S> {
                 async move { limit.bandwidth.turn(bytes as u64).await }
             };
             let recipients = &context.settings.recipients;
-            let content = (&*snapshot.path, snapshot.opener());
-            let object = store_snapshot_from(&context.repository, content, &snapshot.meta, recipients, pace).await?;
+            let object = store_snapshot(&context.repository, snapshot.file, &snapshot.meta, recipients, pace).await?;
             Ok(JobOutcome::Full(UploadedObject::now(object)))
         })
     }

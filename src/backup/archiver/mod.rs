@@ -26,9 +26,8 @@ use std::time::Duration;
 use backon::BackoffBuilder as _;
 
 pub use source::{AppliedState, LogSource, SourceError, SourceSnapshot};
-pub(crate) use status::BrokenCause;
 pub use status::{
-    ArchiveLoss, ArchivedPosition, ArchiverFailure, ArchiverHandle, ArchiverStatus, EXPOSURE_BUCKETS, Gap,
+    ArchiveLoss, ArchivedPosition, ArchiverFailure, ArchiverHandle, ArchiverStatus, BrokenCause, EXPOSURE_BUCKETS, Gap,
     SnapshotStatus, UploadStats,
 };
 
@@ -307,7 +306,8 @@ impl<S: LogSource> Archiver<S> {
                 status.covered_at = None;
             }
             if let Some(cause) = broken {
-                self.handle.mark_broken(status, cause, error.clone());
+                let since = status.broken.take().map_or_else(clock::wall, |(_, broken)| broken.since);
+                status.broken = Some((cause, ArchiverFailure { since, error: error.clone() }));
             }
             status.full_under_way = false;
             status.errors += 1;

@@ -10,7 +10,7 @@ use super::jobs::{JobOutcome, LogUpload, UploadedObject};
 use super::rollback;
 use super::source::{AppliedState, LogSource, SourceError};
 use super::status::{ArchivedPosition, Gap, UploadStats};
-use super::worker::{MaxByPosition as _, Worker, full_status};
+use super::worker::{Worker, full_status, later};
 use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::manifest::Object;
 use crate::clock;
@@ -105,8 +105,7 @@ impl<S: LogSource> Worker<'_, S> {
         }
         self.shipped = Some(last);
         let complete = last == shipment.upto.position;
-        // Report only a revision that the object records: members on release 0.2.0 acknowledge off-site writes up to
-        // the reported revision.
+        // Report only a revision that the object records, which other replicas have confirmed.
         let known = sent.state.map(|state| Revision::new(state.revision));
         self.archived = known.unwrap_or(self.archived);
         self.handle.update_status(|status| {
@@ -114,7 +113,7 @@ impl<S: LogSource> Worker<'_, S> {
             status.objects += 1;
             status.object_bytes += sent.bytes;
             let revision = known.or(status.archived.map(|archived| archived.revision)).unwrap_or_default();
-            status.archived = Some(ArchivedPosition { position: last, revision }).max_by_position(status.archived);
+            status.archived = later(Some(ArchivedPosition { position: last, revision }), status.archived);
             status.shipped = Some(last);
         });
         self.mark_healthy();
@@ -202,8 +201,7 @@ impl<S: LogSource> Worker<'_, S> {
             status.full_under_way = false;
             status.full = newest;
             let revision = newest.map_or(Revision::ZERO, |full| full.revision);
-            status.archived =
-                Some(ArchivedPosition { position: object.last.into(), revision }).max_by_position(status.archived);
+            status.archived = later(Some(ArchivedPosition { position: object.last.into(), revision }), status.archived);
             status.shipped = self.shipped;
         });
         self.mark_healthy();

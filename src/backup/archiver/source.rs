@@ -1,10 +1,7 @@
 //! The interface through which the archiver reads its node's log and state, without depending on Raft.
 
-use std::any::Any;
-use std::path::PathBuf;
-
 use crate::backup::format::segment::StateMark;
-use crate::backup::store::transfer::ContentOpener;
+use crate::backup::store::transfer::UploadFile;
 use crate::state::LogEntry;
 use crate::state::snapshot::SnapshotMeta;
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
@@ -20,19 +17,10 @@ pub struct AppliedState {
 
 /// A snapshot file, which is not deleted while this value exists.
 pub struct SourceSnapshot {
-    /// The path of the file.
-    pub path: PathBuf,
+    /// The file. Its opener keeps it from being deleted, and reports corruption that the upload finds to the node.
+    pub file: UploadFile,
     /// The snapshot's metadata.
     pub meta: SnapshotMeta,
-    /// The guard that keeps the file from being deleted.
-    pub held: Box<dyn Any + Send + Sync>,
-}
-
-impl SourceSnapshot {
-    /// A node's guard is itself the opener, so that the node learns of corruption that the upload finds.
-    pub(super) fn opener(&self) -> ContentOpener {
-        self.held.downcast_ref::<ContentOpener>().cloned().unwrap_or_else(|| ContentOpener::of_file(&self.path))
-    }
 }
 
 /// Why the node can't provide log entries or a snapshot.
@@ -69,39 +57,26 @@ pub trait LogSource: Send + Sync + 'static {
         bytes_max: u64,
     ) -> impl Future<Output = Result<Vec<LogEntry>, SourceError>> + Send;
 
-    /// Whether other replicas had the same state. Otherwise its hash and revision are not archived. A source without
-    /// other replicas accepts every state.
-    fn confirm(&self, _state: AppliedState) -> impl Future<Output = bool> + Send {
-        std::future::ready(true)
-    }
+    /// Whether other replicas had the same state. Otherwise its hash and revision are not archived.
+    fn confirm(&self, state: AppliedState) -> impl Future<Output = bool> + Send;
 
     /// Waits until everything that the cluster has committed is applied here. Returns false if the source can't know.
-    fn catch_up(&self) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
-    }
+    fn catch_up(&self) -> impl Future<Output = bool> + Send;
 
     /// Moves a rolled-back cluster past all revisions that it may have issued before. `archived` is the highest one in
     /// the archive. An earlier skip is enough if it has reached the time `written`. Returns whether the skip is
     /// complete.
-    fn skip_lost_revisions(&self, _archived: Revision, _written: WallTime) -> impl Future<Output = bool> + Send {
-        std::future::ready(false)
-    }
+    fn skip_lost_revisions(&self, archived: Revision, written: WallTime) -> impl Future<Output = bool> + Send;
 
     /// A snapshot that holds at least what is applied now.
     fn snapshot(&self) -> impl Future<Output = Result<SourceSnapshot, SourceError>> + Send;
 
     /// Whether the node encrypts its data directory.
-    fn is_encrypted_at_rest(&self) -> bool {
-        false
-    }
+    fn is_encrypted_at_rest(&self) -> bool;
 
     /// Whether the cluster began as a copy beside the one that it came from.
-    fn is_copy(&self) -> bool {
-        false
-    }
+    fn is_copy(&self) -> bool;
 
     /// The cluster from which this one was recovered or restored.
-    fn parent_cluster(&self) -> Option<ClusterId> {
-        None
-    }
+    fn parent_cluster(&self) -> Option<ClusterId>;
 }

@@ -47,7 +47,7 @@ pub struct ArchiverFailure {
 
 /// Why an archive can't be continued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BrokenCause {
+pub enum BrokenCause {
     /// Its chain of manifests can't be read.
     Unreadable,
     /// It has entries that the cluster lacks.
@@ -112,7 +112,7 @@ pub struct ArchiverStatus {
     /// The ongoing failure, if any.
     pub failing: Option<ArchiverFailure>,
     /// Set while the manifest chain is unreadable, or has entries that the cluster lacks. Nothing is archived then.
-    pub broken: Option<ArchiverFailure>,
+    pub broken: Option<(BrokenCause, ArchiverFailure)>,
     /// Failed attempts since the process started.
     pub errors: u64,
     /// How many manifest appends lost the race against another node.
@@ -139,9 +139,6 @@ impl ArchiverStatus {
 #[derive(Debug)]
 pub struct ArchiverHandle {
     status: latest_value::Sender<ArchiverStatus>,
-    /// The cause of the last [`ArchiverStatus::broken`], whose released type has no field for it. It is used only while
-    /// `status` is locked.
-    broken_cause: Mutex<BrokenCause>,
     protection: Mutex<Option<Protection>>,
     notify: Notify,
     /// The highest revision that an off-site write is waiting for.
@@ -153,26 +150,15 @@ pub struct ArchiverHandle {
 /// Buckets for [`ArchiverHandle::new`], in seconds.
 pub const EXPOSURE_BUCKETS: [f64; 12] = [0.1, 0.25, 0.5, 1.0, 1.25, 1.5, 2.0, 3.0, 5.0, 15.0, 60.0, 300.0];
 
-impl Default for ArchiverHandle {
-    fn default() -> Self {
-        Self::new(Histogram::new(EXPOSURE_BUCKETS))
-    }
-}
-
 impl ArchiverHandle {
     /// Creates a handle. For each upload, `exposure` records the longest time, in seconds, for which its entries may
     /// have existed only on the nodes' disks.
     #[must_use]
     pub fn new(exposure: Histogram) -> Self {
-        let status = latest_value::Sender::default();
-        let notify = Notify::new();
-        let broken_cause = Mutex::new(BrokenCause::Unreadable);
-        let protection = Mutex::new(None);
         Self {
-            status,
-            broken_cause,
-            protection,
-            notify,
+            status: latest_value::Sender::default(),
+            protection: Mutex::new(None),
+            notify: Notify::new(),
             wanted: AtomicU64::new(0),
             full_wanted: AtomicBool::new(false),
             exposure,
@@ -183,19 +169,6 @@ impl ArchiverHandle {
     #[must_use]
     pub fn status(&self) -> latest_value::Receiver<ArchiverStatus> {
         self.status.subscribe()
-    }
-
-    /// [`ArchiverStatus::broken`], with its cause.
-    pub(crate) fn broken(&self) -> Option<(BrokenCause, ArchiverFailure)> {
-        let status = self.status.borrow();
-        status.broken.clone().map(|failure| (*self.broken_cause.lock(), failure))
-    }
-
-    /// Sets [`ArchiverStatus::broken`] within [`Self::update_status`].
-    pub(super) fn mark_broken(&self, status: &mut ArchiverStatus, cause: BrokenCause, error: String) {
-        let since = status.broken.take().map_or_else(clock::wall, |broken| broken.since);
-        status.broken = Some(ArchiverFailure { since, error });
-        *self.broken_cause.lock() = cause;
     }
 
     /// How the archive was stored when it was last read. It is known only for a target that is plaintext by omission.
@@ -269,5 +242,12 @@ impl ArchiverHandle {
             status.covered_at = status.covered_at.max(Some(at));
             first || exposed.is_some()
         });
+    }
+}
+
+#[cfg(test)]
+impl Default for ArchiverHandle {
+    fn default() -> Self {
+        Self::new(Histogram::new(EXPOSURE_BUCKETS))
     }
 }

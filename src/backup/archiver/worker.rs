@@ -223,7 +223,7 @@ impl<'a, S: LogSource> Worker<'a, S> {
         let (objects, bytes) = self.chain.objects().fold((0, 0), |(count, sum), one| (count + 1, sum + one.bytes));
         self.handle.update_status(|status| {
             let reported = status.archived.filter(|_| full.is_some());
-            status.archived = end.map(|position| ArchivedPosition { position, revision }).max_by_position(reported);
+            status.archived = later(end.map(|position| ArchivedPosition { position, revision }), reported);
             status.shipped = self.shipped;
             status.full = newest;
             status.objects = objects;
@@ -379,18 +379,7 @@ pub(super) fn full_status(full: &Object) -> Option<SnapshotStatus> {
     Some(SnapshotStatus { position, revision, at: WallTime::new(at), bytes: full.bytes })
 }
 
-/// Picks the later of two archived positions.
-pub(super) trait MaxByPosition {
-    fn max_by_position(self, other: Self) -> Self;
-}
-
-impl MaxByPosition for Option<ArchivedPosition> {
-    /// The later position, so that the reported position never moves back.
-    fn max_by_position(self, other: Self) -> Self {
-        let key = |one: &ArchivedPosition| (one.position.index, one.revision);
-        match (self, other) {
-            (Some(one), Some(other)) => Some(if key(&one) >= key(&other) { one } else { other }),
-            (one, other) => one.or(other),
-        }
-    }
+/// The later of two archived positions; `new` if they are equal.
+pub(super) fn later(new: Option<ArchivedPosition>, old: Option<ArchivedPosition>) -> Option<ArchivedPosition> {
+    old.into_iter().chain(new).max_by_key(|archived| (archived.position.index, archived.revision))
 }

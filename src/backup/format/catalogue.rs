@@ -542,11 +542,7 @@ pub(in crate::backup) async fn missing(
 
 /// When an object was stored, by the store's clock; `None` if it is not there.
 async fn stored_at(repository: &Repository, name: &str) -> Result<Option<WallTime>, StoreError> {
-    match repository.head(name).await {
-        Ok(found) => Ok(Some(found.stored_at)),
-        Err(StoreError::Missing { .. }) => Ok(None),
-        Err(error) => Err(error),
-    }
+    Ok(repository.find(name).await?.map(|found| found.stored_at))
 }
 
 /// The newest run of consecutive manifest numbers, ascending. Readers start at the newest base manifest and detect any

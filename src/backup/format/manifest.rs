@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::layout::Kind;
 use super::segment::StateMark;
-use crate::types::{ClusterId, LogIndex, LogPosition, NodeId, Revision, Term, WallTime};
+use crate::types::{ClusterId, LogIndex, LogPosition, NodeId, Revision, Term};
 
 /// The newest format, which is the one that is written.
 pub const FORMAT_VERSION: u32 = 1;
@@ -233,12 +233,6 @@ impl Manifest {
             return Err(ManifestError::Misplaced { seq, cluster, found_seq, found });
         }
         Ok(manifest)
-    }
-
-    /// When it was written.
-    #[must_use]
-    pub fn written(&self) -> WallTime {
-        WallTime::new(self.written_at)
     }
 }
 

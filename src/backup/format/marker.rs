@@ -186,9 +186,9 @@ pub(in crate::backup) async fn missing(
     repository: &Repository,
     names: &[String],
 ) -> Result<Option<String>, StoreError> {
-    let objects = try_join_all(names.iter().map(|name| exists(repository, name)));
-    let (has_marker, present) = try_join(exists(repository, REPOSITORY), objects).await?;
-    if let Some((name, _)) = names.iter().zip(present).find(|(_, present)| !present) {
+    let objects = try_join_all(names.iter().map(|name| repository.find(name)));
+    let (has_marker, present) = try_join(is_present(repository), objects).await?;
+    if let Some((name, _)) = names.iter().zip(present).find(|(_, present)| present.is_none()) {
         return Ok(Some(name.clone()));
     }
     if !has_marker {
@@ -216,15 +216,7 @@ pub async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, MarkerE
 
 /// Whether the marker exists.
 pub(crate) async fn is_present(repository: &Repository) -> Result<bool, StoreError> {
-    exists(repository, REPOSITORY).await
-}
-
-async fn exists(repository: &Repository, name: &str) -> Result<bool, StoreError> {
-    match repository.head(name).await {
-        Ok(_) => Ok(true),
-        Err(StoreError::Missing { .. }) => Ok(false),
-        Err(error) => Err(error),
-    }
+    Ok(repository.find(REPOSITORY).await?.is_some())
 }
 
 /// Whether any of these folders has the name and the subfolders of a cluster's archive.

@@ -5,7 +5,7 @@
 //! bytes. An unencrypted object is protected by the zstd checksum and by its SHA-256 in the manifest.
 
 use std::fmt;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
@@ -24,7 +24,7 @@ const IDENTITY_FILE_BYTES_MAX: u64 = 1024 * 1024;
 type Recipient = age::x25519::Recipient;
 
 /// Public keys to which objects are encrypted; none means plaintext.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, PartialEq, Eq)]
 pub struct Recipients(Vec<Recipient>);
 
 /// Private keys that decrypt objects.
@@ -157,7 +157,6 @@ impl Identities {
         let (keys, public) = Self::generate();
         let failed = |error: io::Error| KeyError::New { path: path.to_owned(), why: error.to_string() };
         let mut options = std::fs::File::options();
-        #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(path).map_err(failed)?;
         let mut text = format!("# public key: {public}\n");
@@ -320,21 +319,16 @@ pub enum OpenError {
 
 /// Decrypts and decompresses an object. The content is known to be complete only once it was read to the end without an
 /// error.
-pub struct OpenReader<R: Read>(Decoder<R>);
+pub struct OpenReader<'a>(Box<dyn Read + 'a>);
 
-enum Decoder<R: Read> {
-    Plain(zstd::Decoder<'static, BufReader<R>>),
-    Age(Box<zstd::Decoder<'static, BufReader<age::stream::StreamReader<R>>>>),
-}
-
-impl<R: Read> OpenReader<R> {
+impl<'a> OpenReader<'a> {
     /// Unpacks an object; `encrypted` follows from its name ([`super::layout`]).
     ///
     /// # Errors
     /// [`OpenError`].
-    pub fn new(input: R, encrypted: bool, identities: &Identities) -> Result<Self, OpenError> {
+    pub fn new(input: impl Read + 'a, encrypted: bool, identities: &Identities) -> Result<Self, OpenError> {
         if !encrypted {
-            return Ok(Self(Decoder::Plain(zstd::Decoder::new(input)?)));
+            return Ok(Self(Box::new(zstd::Decoder::new(input)?)));
         }
         if identities.is_empty() {
             return Err(OpenError::NoIdentity);
@@ -347,16 +341,13 @@ impl<R: Read> OpenReader<R> {
         let decryptor = age::Decryptor::new(input).map_err(refused)?;
         let keys = identities.0.iter().map(|key| key as &dyn age::Identity);
         let plain = decryptor.decrypt(keys).map_err(refused)?;
-        Ok(Self(Decoder::Age(Box::new(zstd::Decoder::new(plain)?))))
+        Ok(Self(Box::new(zstd::Decoder::new(plain)?)))
     }
 }
 
-impl<R: Read> Read for OpenReader<R> {
+impl Read for OpenReader<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        match &mut self.0 {
-            Decoder::Plain(input) => input.read(buf),
-            Decoder::Age(input) => input.read(buf),
-        }
+        self.0.read(buf)
     }
 }
 

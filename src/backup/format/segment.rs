@@ -71,7 +71,6 @@ pub enum SegmentError {
         /// `header` or `end`.
         part: &'static str,
         /// What is wrong.
-        #[source]
         source: FrameError,
     },
     /// An entry is corrupt, or does not follow the one before it.

@@ -7,7 +7,7 @@
 //! one replaces. Reports (`report`) describe their own repository and are not copied.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -281,10 +281,11 @@ async fn copy_verbatim(
     force_upload: bool,
 ) -> Result<(Object, WallTime), CopyError> {
     let corrupt = |why: String| FetchError::Damaged { name: object.name.clone(), why };
+    let another_name = || transfer::another_name(cluster, object, layout::is_encrypted(&object.name));
     let mut copy = object.clone();
     match to.head(&object.name).await {
         // If the object exists, an earlier run was interrupted before it listed the object.
-        _ if force_upload => copy.name = another_name(cluster, object),
+        _ if force_upload => copy.name = another_name(),
         Ok(found) if now.get().saturating_sub(found.stored_at.get()) < millis(UNLISTED_AGE_MAX) => {
             let sha = sha_of(to, &object.name).await.map_err(CopyError::TargetStore)?;
             if sha == object.sha256 {
@@ -293,7 +294,7 @@ async fn copy_verbatim(
             return Err(CopyError::TargetStore(StoreError::Exists { name: object.name.clone() }));
         }
         // Too old to reuse: pruning may delete it at any time.
-        Ok(_) => copy.name = another_name(cluster, object),
+        Ok(_) => copy.name = another_name(),
         Err(StoreError::Missing { .. }) => {}
         Err(error) => return Err(CopyError::TargetStore(error)),
     }
@@ -346,19 +347,6 @@ fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A fresh name for an object with the same content.
-fn another_name(cluster: ClusterId, object: &Object) -> String {
-    let layout = layout::Layout::new(cluster);
-    let encrypted = layout::is_encrypted(&object.name);
-    match object.kind {
-        Kind::Full => layout.full(object.last.index, rand::random(), encrypted),
-        Kind::Log => {
-            let first = object.previous.map_or(0, |previous| previous.index + 1);
-            layout.log(first, object.last.index, rand::random(), encrypted)
-        }
-    }
-}
-
 async fn sha_of(repository: &Repository, name: &str) -> Result<Sha, StoreError> {
     let (_, mut stream) = repository.stream(name).await?;
     let mut hash = Sha256::new();
@@ -366,17 +354,6 @@ async fn sha_of(repository: &Repository, name: &str) -> Result<Sha, StoreError> 
         hash.update(&piece);
     }
     Ok(Sha(hash.finalize()))
-}
-
-/// A file that is deleted on drop.
-struct LocalFile(PathBuf);
-
-impl Drop for LocalFile {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_file(&self.0) {
-            tracing::debug!(file = %self.0.display(), %error, "can't remove a temporary file of an archive copy");
-        }
-    }
 }
 
 /// Copies an object by decrypting it and encrypting it to other keys.
@@ -387,7 +364,7 @@ async fn copy_reencrypted(
     object: &Object,
     reseal: ReencryptOptions<'_>,
 ) -> Result<Object, CopyError> {
-    let file = LocalFile(reseal.scratch.join(format!("copy-{:016x}", rand::random::<u64>())));
+    let file = transfer::LocalFile(reseal.scratch.join(format!("copy-{:016x}", rand::random::<u64>())));
     transfer::fetch(from, object, reseal.identities, &file.0, |_| {}).await?;
     Ok(transfer::store_again(to, cluster, object, &file.0, reseal.recipients).await?)
 }

@@ -226,7 +226,7 @@ impl Maintainer {
     async fn trim(&self, state: &mut MaintenanceState, now: WallTime) -> Result<(), MaintenanceError> {
         state.trim_at = after(now, TRIM_INTERVAL);
         let lock = self.care.keep.as_ref().map_or(Duration::ZERO, |keep| keep.object_lock);
-        let trimmed = trim::run_before_newest(&self.repository, self.cluster, lock).await;
+        let trimmed = trim::run(&self.repository, self.cluster, lock, None, false).await;
         let refused = matches!(&trimmed, Err(TrimError::Refused { source: StoreError::Forbidden { .. }, .. }));
         let matters = match &trimmed {
             Err(TrimError::Refused { left, .. }) => refused && *left > MANIFESTS_MAX,

@@ -172,10 +172,7 @@ pub async fn run(
     let names = pruned.deleted.iter().map(|object| object.name.clone()).collect();
     delete(repository, names, options.dry_run).await?;
     let lock = options.keep.object_lock;
-    pruned.manifests = match options.dry_run {
-        true => trim::look(repository, cluster, lock, now).await?.removed,
-        false => trim::run(repository, cluster, lock, now).await?.removed,
-    };
+    pruned.manifests = trim::run(repository, cluster, lock, Some(now), options.dry_run).await?.removed;
     let proofs = old_reports(repository, cluster, options.grace, now).await?;
     pruned.proofs = proofs.len();
     delete(repository, proofs, options.dry_run).await?;

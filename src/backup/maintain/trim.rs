@@ -51,7 +51,6 @@ pub enum TrimError {
         /// How many of them are superseded.
         superseded: usize,
         /// The store's error.
-        #[source]
         source: StoreError,
     },
 }
@@ -114,46 +113,14 @@ impl Chain {
 }
 
 /// Removes a cluster's superseded manifests. Keeps those younger than `object_lock`, which the store would refuse to
-/// delete. `now` is by the store's clock.
+/// delete. A dry run counts what repeated runs would remove.
+///
+/// `now` is by the store's clock. Without it, the upload time of the newest manifest is a lower bound, so the last
+/// manifests of an idle archive never age.
 ///
 /// # Errors
 /// [`TrimError`]. Deleted manifests stay deleted, and the next run continues.
 pub async fn run(
-    repository: &Repository,
-    cluster: ClusterId,
-    object_lock: Duration,
-    now: WallTime,
-) -> Result<TrimSummary, TrimError> {
-    trim_chain(repository, cluster, object_lock, Some(now), false).await
-}
-
-/// Like [`run`], for a caller that does not know the store's time. Uses the upload time of the newest manifest as a
-/// lower bound, so the last manifests of an idle archive never age.
-///
-/// # Errors
-/// [`TrimError`].
-pub async fn run_before_newest(
-    repository: &Repository,
-    cluster: ClusterId,
-    object_lock: Duration,
-) -> Result<TrimSummary, TrimError> {
-    trim_chain(repository, cluster, object_lock, None, false).await
-}
-
-/// A dry run: counts what repeated calls of [`run`] would remove.
-///
-/// # Errors
-/// [`TrimError::Chain`].
-pub async fn look(
-    repository: &Repository,
-    cluster: ClusterId,
-    object_lock: Duration,
-    now: WallTime,
-) -> Result<TrimSummary, TrimError> {
-    trim_chain(repository, cluster, object_lock, Some(now), true).await
-}
-
-async fn trim_chain(
     repository: &Repository,
     cluster: ClusterId,
     object_lock: Duration,

@@ -10,7 +10,7 @@ use crate::types::LogIndex;
 
 /// The number and range of state hash mismatches in one replay.
 #[derive(Debug, Default)]
-pub(crate) struct HashMismatches {
+pub struct HashMismatches {
     count: u64,
     first: LogIndex,
     last: LogIndex,
@@ -43,7 +43,7 @@ impl HashMismatches {
     }
 
     /// Fails unless [`Self::is_resolved`].
-    pub(crate) fn check(self) -> Result<(), RebuildError> {
+    pub fn check(self) -> Result<(), RebuildError> {
         self.unresolved.map_or(Ok(()), Err)
     }
 }

@@ -1,7 +1,7 @@
 //! Restores the state at a point of an archive: plans, downloads and replays it.
 
 pub(crate) mod catch_up;
-pub(crate) mod mismatches;
+pub mod mismatches;
 pub mod plan;
 pub mod point_in_time;
 pub mod rebuild;

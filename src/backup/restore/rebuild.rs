@@ -72,7 +72,6 @@ pub enum RebuildError {
         /// The file.
         path: PathBuf,
         /// The underlying error.
-        #[source]
         source: Box<LoadError<SnapshotError>>,
     },
     /// The snapshot belongs to another cluster.
@@ -94,7 +93,6 @@ pub enum RebuildError {
         /// The index of the log entry.
         index: u64,
         /// Why the entry's commands can't be decoded.
-        #[source]
         source: BatchError,
     },
     /// An entry is missing, or does not belong to this history.
@@ -214,23 +212,13 @@ pub(crate) fn load_from(
     Ok((StateMachine::open(engine, config)?, reader.into_draft()))
 }
 
-/// Applies entries up to `target`, and calls `seen` with the size of each entry's commands. Blocks, and uses three
-/// threads: one reads, the calling one applies, and one flushes the engine and runs checkpoints.
+/// Applies entries up to `target`, and calls `seen` with the size of each entry's commands. Returns the hashes that do
+/// not match. Blocks, and uses three threads: one reads, the calling one applies, and one flushes the engine and runs
+/// checkpoints.
 ///
 /// # Errors
-/// [`RebuildError`]; the state machine is then unusable. A hash mismatch is an error unless a later hash matches.
-pub fn replay(
-    machine: &mut StateMachine,
-    steps: impl Iterator<Item = Result<Step, StageError>> + Send,
-    target: RestorePoint,
-    seen: impl FnMut(usize),
-) -> Result<ReplaySummary, RebuildError> {
-    let (reached, mismatches) = replay_unchecked(machine, steps, target, seen)?;
-    mismatches.check().map(|()| reached)
-}
-
-/// Like [`replay`], but returns the hashes that do not match.
-pub(crate) fn replay_unchecked(
+/// [`RebuildError`]; the state machine is then unusable.
+pub fn replay_unchecked(
     machine: &mut StateMachine,
     steps: impl Iterator<Item = Result<Step, StageError>> + Send,
     target: RestorePoint,

@@ -64,7 +64,6 @@ pub enum StageError {
         /// The path of the file or directory.
         path: PathBuf,
         /// Why it failed.
-        #[source]
         source: io::Error,
     },
     /// There is not enough free disk space.
@@ -186,21 +185,12 @@ impl Stage {
     /// Downloads the objects of a plan. Reuses intact files, so an interrupted attempt resumes. If the future is
     /// cancelled, incomplete files keep their temporary names.
     ///
+    /// Another thread can read the snapshot through `snapshot` during its download. That reader is aborted if the first
+    /// download attempt fails, or if the snapshot is already staged.
+    ///
     /// # Errors
     /// [`StageError`]; what was fetched stays.
     pub async fn fill(
-        &self,
-        repository: &Repository,
-        plan: &Plan,
-        identities: &Identities,
-        on_progress: impl Fn(Progress),
-    ) -> Result<StagedFiles, StageError> {
-        self.fill_and_share(repository, plan, identities, None, on_progress).await
-    }
-
-    /// Like [`Self::fill`], but lets another thread read the snapshot through `snapshot` during its download. That
-    /// reader is aborted if the first download attempt fails, or if the snapshot is already staged.
-    pub(crate) async fn fill_and_share(
         &self,
         repository: &Repository,
         plan: &Plan,
@@ -275,8 +265,7 @@ impl Stage {
         };
         let downloaded = stream::iter(objects.into_iter().map(download)).buffer_unordered(FETCHES_AT_ONCE);
         let downloaded = downloaded.try_collect::<()>().await;
-        if let Err(StageError::Fetch(FetchError::Store(error))) = &downloaded
-            && let Some(class) = error.cold_class()
+        if let Err(StageError::Fetch(FetchError::Store(StoreError::Cold { class, .. }))) = &downloaded
             && let Some(error) = cold::thaw_error(repository, &missing, class).await
         {
             return Err(FetchError::Store(error).into());
@@ -284,14 +273,6 @@ impl Stage {
         downloaded?;
         File::open(&self.0).and_then(|folder| folder.sync_all()).map_err(failed("sync", &self.0))?;
         Ok(())
-    }
-
-    /// Removes the folder and all that is in it.
-    ///
-    /// # Errors
-    /// [`StageError::Io`].
-    pub fn remove(self) -> Result<(), StageError> {
-        fs::remove_dir_all(&self.0).map_err(failed("remove", &self.0))
     }
 
     /// The local file for an object. Object names are unique, so the file name identifies the content.
@@ -388,12 +369,6 @@ impl StagedFiles {
     #[must_use]
     pub fn log_bytes(&self) -> u64 {
         plain_bytes(self.segments.iter().map(|(object, _)| object))
-    }
-
-    /// Bytes of the snapshot.
-    #[must_use]
-    pub fn snapshot_bytes(&self) -> u64 {
-        fs::metadata(&self.snapshot).map_or(0, |meta| meta.len())
     }
 }
 

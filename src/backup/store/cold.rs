@@ -58,7 +58,7 @@ pub(in crate::backup) async fn thaw_error(
 ) -> Option<StoreError> {
     let mut cold = unreadable(repository, needed.iter().collect()).await;
     // If the store did not answer, the object may be cold too.
-    cold.retain(|(_, error)| error.cold_class().is_some() || error.is_transient());
+    cold.retain(|(_, error)| matches!(error, StoreError::Cold { .. }) || error.is_transient());
     let names = |kind: Kind| -> BTreeSet<&str> {
         cold.iter().filter(|(object, _)| object.kind == kind).map(|(object, _)| object.name.as_str()).collect()
     };
@@ -68,7 +68,7 @@ pub(in crate::backup) async fn thaw_error(
         1 => (*first).to_owned(),
         count => format!("{count} log objects from {first} to {last}"),
     }));
-    (!objects.is_empty()).then(|| StoreError::cold(class, &objects.join(", and ")))
+    (!objects.is_empty()).then(|| StoreError::Cold { class: class.to_owned(), objects: objects.join(", and ") })
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
         let plan = plan(&archive.catalogue, RestorePoint::Index(sample.entries[55].position.index)).unwrap();
         faults.set(Fault::Cold(".zst"));
         let stage = Stage::open(&sample.folder.path().join("stage")).unwrap();
-        let error = stage.fill(&archive.repository, &plan, &Identities::default(), |_| ()).await.unwrap_err();
+        let error = stage.fill(&archive.repository, &plan, &Identities::default(), None, |_| ()).await.unwrap_err();
         let full = &plan.full.name;
         let first = &plan.segments[0].name;
         let last = &plan.segments[2].name;

@@ -81,7 +81,6 @@ pub enum ProbeError {
         /// The URL of the backup target.
         url: String,
         /// The underlying error.
-        #[source]
         source: StoreError,
     },
 }

@@ -364,6 +364,14 @@ impl Repository {
         }
     }
 
+    /// As [`Self::head`], but a missing object is no error.
+    pub(crate) async fn find(&self, name: &str) -> Result<Option<ObjectInfo>, StoreError> {
+        match self.head(name).await {
+            Err(StoreError::Missing { .. }) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     /// Classifies a failed read. S3 can deny the read of a missing object to credentials that may list only a prefix,
     /// so a listing decides whether a denied object exists.
     async fn read_error(&self, name: &str, error: &object_store::Error) -> StoreError {
@@ -395,12 +403,8 @@ impl Repository {
     ) -> Result<(), StoreError> {
         names.retain(|name| !listed.contains_key(name));
         for batch in names.chunks(LOOKUPS_AT_ONCE) {
-            for found in join_all(batch.iter().map(|name| self.head(name))).await {
-                match found {
-                    Ok(object) => drop(listed.insert(object.name.clone(), object)),
-                    Err(StoreError::Missing { .. }) => {}
-                    Err(error) => return Err(error),
-                }
+            for found in join_all(batch.iter().map(|name| self.find(name))).await {
+                listed.extend(found?.map(|object| (object.name.clone(), object)));
             }
         }
         Ok(())

@@ -75,7 +75,6 @@ pub enum FetchError {
         /// The object's name.
         name: String,
         /// The underlying error.
-        #[source]
         source: OpenError,
     },
     /// A write to the local disk failed.
@@ -84,7 +83,6 @@ pub enum FetchError {
         /// The path of the file or directory.
         path: PathBuf,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
 }
@@ -152,15 +150,19 @@ pub(in crate::backup) fn object(
     Object { name, kind, bytes, sha256, plain_bytes, previous, last, state, times }
 }
 
-/// Opens the content of a file for its upload. Blocks on the disk.
-#[derive(Clone)]
-pub(crate) struct ContentOpener(pub(crate) Arc<dyn Fn() -> io::Result<Box<dyn Read + Send>> + Send + Sync>);
+/// A file to upload.
+pub struct UploadFile {
+    pub(crate) path: PathBuf,
+    /// Opens its content. Blocks on the disk.
+    pub(crate) open: Box<dyn Fn() -> io::Result<Box<dyn Read + Send>> + Send + Sync>,
+}
 
-impl ContentOpener {
-    /// A shared snapshot is opened in its self-contained form.
-    pub(in crate::backup) fn of_file(path: &Path) -> Self {
-        let path = path.to_owned();
-        Self(Arc::new(move || snapshot::export(&path)))
+impl UploadFile {
+    /// The file at `path`. A shared snapshot is opened in its self-contained form.
+    #[must_use]
+    pub fn at(path: &Path) -> Self {
+        let opened = path.to_owned();
+        Self { path: path.to_owned(), open: Box::new(move || snapshot::export(&opened)) }
     }
 }
 
@@ -171,25 +173,14 @@ impl ContentOpener {
 /// [`StoreDataError`]; no partial object appears in the store.
 pub async fn store_snapshot<F: Future<Output = ()>>(
     repository: &Repository,
-    path: &Path,
-    meta: &SnapshotMeta,
-    recipients: &Recipients,
-    throttle: impl FnMut(usize) -> F,
-) -> Result<Object, StoreDataError> {
-    store_snapshot_from(repository, (path, ContentOpener::of_file(path)), meta, recipients, throttle).await
-}
-
-/// Like [`store_snapshot`], with a choice of how the file is opened.
-pub(in crate::backup) async fn store_snapshot_from<F: Future<Output = ()>>(
-    repository: &Repository,
-    content: (&Path, ContentOpener),
+    file: UploadFile,
     meta: &SnapshotMeta,
     recipients: &Recipients,
     throttle: impl FnMut(usize) -> F,
 ) -> Result<Object, StoreDataError> {
     let last = meta.position.ok_or_else(|| io::Error::other("the snapshot contains no log entry"))?;
     let name = Layout::new(meta.cluster_id).full(last.index.get(), host::random(), !recipients.is_empty());
-    let sealed = store_file(repository, &name, content, recipients, throttle).await?;
+    let sealed = store_file(repository, &name, file, recipients, throttle).await?;
     let state = StateMark { revision: meta.revision, hash: meta.hash };
     let at = meta.created_at.get();
     Ok(object(name, Kind::Full, sealed, last, Some(state), Some((at, at)), None))
@@ -206,31 +197,32 @@ pub(in crate::backup) async fn store_again(
     path: &Path,
     recipients: &Recipients,
 ) -> Result<Object, StoreDataError> {
-    let layout = Layout::new(cluster);
-    let encrypted = !recipients.is_empty();
-    let name = match original.kind {
-        Kind::Full => layout.full(original.last.index, host::random(), encrypted),
-        Kind::Log => {
-            let first = original.previous.map_or(0, |previous| previous.index + 1);
-            layout.log(first, original.last.index, host::random(), encrypted)
-        }
-    };
+    let name = another_name(cluster, original, !recipients.is_empty());
     let SealSummary { bytes, sha256, plain_bytes } =
-        store_file(repository, &name, (path, ContentOpener::of_file(path)), recipients, |_| std::future::ready(()))
-            .await?;
+        store_file(repository, &name, UploadFile::at(path), recipients, |_| std::future::ready(())).await?;
     Ok(Object { name, bytes, sha256: Sha(sha256), plain_bytes, ..original.clone() })
+}
+
+/// A new name for the content of `object`.
+pub(in crate::backup) fn another_name(cluster: ClusterId, object: &Object, encrypted: bool) -> String {
+    let layout = Layout::new(cluster);
+    let first = object.previous.map_or(0, |previous| previous.index + 1);
+    match object.kind {
+        Kind::Full => layout.full(object.last.index, host::random(), encrypted),
+        Kind::Log => layout.log(first, object.last.index, host::random(), encrypted),
+    }
 }
 
 /// Packs a file and stores it.
 async fn store_file<F: Future<Output = ()>>(
     repository: &Repository,
     name: &str,
-    (path, ContentOpener(open)): (&Path, ContentOpener),
+    UploadFile { path, open }: UploadFile,
     recipients: &Recipients,
     mut throttle: impl FnMut(usize) -> F,
 ) -> Result<SealSummary, StoreDataError> {
     let keys = recipients.clone();
-    let part_bytes = part_bytes(sealed_bytes_max(snapshot::export_bytes_max(path)?));
+    let part_bytes = part_bytes(sealed_bytes_max(snapshot::export_bytes_max(&path)?));
     let (parts, mut waiting) = PartWriter::channel(part_bytes, repository.buffer_bytes());
     let packing = host::blocking(move || {
         let sealing = SealWriter::new(parts, &keys)?;
@@ -351,6 +343,17 @@ pub async fn fetch(
         on_progress,
     )
     .await
+}
+
+/// A downloaded file, which is removed when this is dropped.
+pub(in crate::backup) struct LocalFile(pub(in crate::backup) PathBuf);
+
+impl Drop for LocalFile {
+    fn drop(&mut self) {
+        if let Err(error) = fs::remove_file(&self.0) {
+            tracing::debug!(file = %self.0.display(), %error, "can't remove a downloaded file");
+        }
+    }
 }
 
 /// The file that an object is unpacked to.

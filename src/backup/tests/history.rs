@@ -15,7 +15,7 @@ use crate::backup::format::seal::Recipients;
 use crate::backup::format::segment::StateMark;
 use crate::backup::restore::plan::RestorePoint;
 use crate::backup::store::repository::Repository;
-use crate::backup::store::transfer::{store_entries, store_snapshot};
+use crate::backup::store::transfer::{UploadFile, store_entries, store_snapshot};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::{
@@ -185,7 +185,7 @@ impl History {
     /// Stores the snapshot at `index`.
     pub(crate) async fn full(&self, repository: &Repository, index: u64, recipients: &Recipients) -> Object {
         let (_, path, meta) = self.fulls.iter().find(|(at, ..)| *at == index).unwrap();
-        store_snapshot(repository, path, meta, recipients, async |_| ()).await.unwrap()
+        store_snapshot(repository, UploadFile::at(path), meta, recipients, async |_| ()).await.unwrap()
     }
 
     /// Archives the snapshots and these log segments.

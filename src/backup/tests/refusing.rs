@@ -278,7 +278,10 @@ async fn a_cold_object_is_not_blamed_on_the_credentials() {
     ] {
         let (address, serving) = store(status, body).await;
         let error = open(&address).get("a", 1).await.unwrap_err();
-        assert!(error.cold_class() == Some(class) && !error.is_transient(), "{error}");
+        assert!(
+            matches!(&error, StoreError::Cold { class: found, .. } if found == class) && !error.is_transient(),
+            "{error}"
+        );
         serving.abort();
     }
 }

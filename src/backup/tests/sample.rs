@@ -17,7 +17,7 @@ use crate::backup::format::marker;
 use crate::backup::format::seal::Recipients;
 use crate::backup::format::segment::StateMark;
 use crate::backup::store::repository::Repository;
-use crate::backup::store::transfer::{store_entries, store_snapshot};
+use crate::backup::store::transfer::{UploadFile, store_entries, store_snapshot};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
 use crate::state::{Batch, LogContent, LogEntry, Principal, StateConfig, StateMachine, Txn, TxnOp};
@@ -143,7 +143,8 @@ impl Sample {
     /// Archives a snapshot of the current state, and returns its name.
     pub(crate) async fn archive_full(&self, archive: &mut Archive) -> String {
         let (path, meta) = self.snapshot();
-        let object = store_snapshot(&archive.repository, &path, &meta, &archive.recipients, async |_| {});
+        let object =
+            store_snapshot(&archive.repository, UploadFile::at(&path), &meta, &archive.recipients, async |_| {});
         let object = object.await.unwrap();
         let name = object.name.clone();
         archive.catalogue.append(&archive.repository, "n1", vec![object], vec![]).await.unwrap();

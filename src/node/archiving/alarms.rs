@@ -68,7 +68,7 @@ fn age(since: WallTime) -> Duration {
 fn failing(target: &BackupTarget, status: &ArchiverStatus) -> Option<Cause> {
     let trouble = target.failure(status);
     // A broken archive and missing recipients have their own alarms.
-    let is_broken = |error: &String| status.broken.as_ref().is_some_and(|broken| broken.error == *error);
+    let is_broken = |error: &String| status.broken.as_ref().is_some_and(|(_, broken)| broken.error == *error);
     if let Some(ArchivingFailure { since, error }) = &trouble
         && target.age(*since) >= FAILING_GRACE
         && !is_broken(error)
@@ -121,9 +121,7 @@ fn causes(target: &BackupTarget, rpo: Option<Duration>, others: &[String]) -> Ve
             action: "keep the object store reachable, or let the nodes keep more log (--snapshot-log-bytes)",
         });
     }
-    causes.extend(broken_or_lost(target.handle.broken().as_ref(), status.lost.as_ref(), &target.url, |since| {
-        target.age(since)
-    }));
+    causes.extend(broken_or_lost(status.broken.as_ref(), status.lost.as_ref(), &target.url, |since| target.age(since)));
     let bound = BEHIND_MAX.max(settings.flush_interval * BEHIND_FLUSHES_MAX);
     if let Some(rpo) = rpo.filter(|rpo| settings.log && *rpo > bound) {
         causes.push(Cause {

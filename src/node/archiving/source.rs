@@ -11,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::rollback;
 use crate::backup::archiver::{AppliedState, LogSource, SourceError, SourceSnapshot};
 use crate::backup::format::segment::StateMark;
-use crate::backup::store::transfer::ContentOpener;
+use crate::backup::store::transfer::UploadFile;
 use crate::clock;
 use crate::encryption;
 use crate::node::datadir::directory::Directory;
@@ -163,8 +163,8 @@ impl LogSource for RaftSource {
                 let path = held.path().to_owned();
                 let meta = held.meta().clone();
                 // If this export finds a corrupt value, it starts a repair.
-                let opener = ContentOpener(Arc::new(move || held.export()));
-                return Ok(SourceSnapshot { path, meta, held: Box::new(opener) });
+                let file = UploadFile { path, open: Box::new(move || held.export()) };
+                return Ok(SourceSnapshot { file, meta });
             }
         }
     }

@@ -39,7 +39,7 @@ impl ArchiveSource<'_> {
         let stage = Stage::open(folder).map_err(failed)?;
         let fetched = self.observer.progress("fetching", plan.bytes());
         let count = move |progress: Progress| fetched(progress.bytes());
-        stage.fill_and_share(self.repository, plan, self.identities, snapshot, count).await.map_err(failed)
+        stage.fill(self.repository, plan, self.identities, snapshot, count).await.map_err(failed)
     }
 
     /// The plan to try next, if a replay ended before its target revision because `plan` relied on a wrong recorded

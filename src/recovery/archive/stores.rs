@@ -56,7 +56,8 @@ impl From<String> for ReadFailure {
 
 impl From<StoreError> for ReadFailure {
     fn from(error: StoreError) -> Self {
-        let is_reachable = !matches!(error, StoreError::Failed { .. } | StoreError::NoBucket { .. });
+        let is_reachable =
+            !matches!(error, StoreError::Failed { .. } | StoreError::Cold { .. } | StoreError::NoBucket { .. });
         Self { reason: error.to_string(), is_reachable }
     }
 }

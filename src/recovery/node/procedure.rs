@@ -44,7 +44,7 @@ impl Request {
 }
 
 /// The result of a recovery.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outcome {
     /// The new cluster.
     pub(crate) cluster: ClusterId,
@@ -60,15 +60,7 @@ pub(crate) struct Outcome {
 
 impl Outcome {
     fn repeated(cluster: ClusterId) -> Self {
-        Self {
-            cluster,
-            created: None,
-            last_write_at: None,
-            salvage: None,
-            conclusion: Conclusion::default(),
-            access: AccessPlan::default(),
-            check: None,
-        }
+        Self { cluster, ..Self::default() }
     }
 }
 

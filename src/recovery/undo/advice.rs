@@ -1,12 +1,11 @@
 //! The messages of an undo that name the options for its next step.
 
-use crate::client::{self, UndoQuery};
+use crate::client::UndoQuery;
 use crate::recovery::error::Error;
 use crate::recovery::observer::Observer;
 use crate::types::WallTime;
 use crate::types::escape::readable;
 use crate::types::units::rfc3339;
-use crate::wire::Code;
 
 /// The options that select the same preview again.
 pub(crate) fn pinned_options(query: &UndoQuery) -> String {
@@ -34,18 +33,6 @@ fn scope_options(query: &UndoQuery) -> String {
         (None, _) => format!("--to-time {}", rfc3339(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
     };
     if query.only_deleted { moment + " --only-deleted" } else { moment }
-}
-
-/// Explains the rejection of an option by an older node. Only its text shows that reason, because it has no code for
-/// it.
-pub(super) fn explain(error: client::Error) -> Error {
-    if error.code() == Some(Code::BadRequest) && error.to_string().contains("is unknown; allowed are") {
-        return Error::refused(
-            "this node's version can only rewind all keys, also those on live leases, so nothing was changed; \
-             upgrade it, or give the --endpoint of an upgraded member",
-        );
-    }
-    error.into()
 }
 
 pub(super) fn too_old(query: &UndoQuery) -> Error {

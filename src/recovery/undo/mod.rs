@@ -6,7 +6,7 @@ mod advice;
 mod totals;
 
 pub(crate) use self::advice::pinned_options;
-use self::advice::{explain, note_no_difference, too_old};
+use self::advice::{note_no_difference, too_old};
 pub(crate) use self::totals::{Totals, WRITING_ACTIONS};
 use super::error::Error;
 use super::observer::Observer;
@@ -123,7 +123,7 @@ impl Undo<'_> {
         loop {
             let page = match client.preview_undo(query, is_summary, cursor.as_deref()).await {
                 Err(error) if error.code() == Some(Code::RevisionCompacted) => return Err(too_old(query).into()),
-                page => page.map_err(explain)?,
+                page => page.map_err(Error::from)?,
             };
             if page.approximate {
                 observer.note(&format!(
@@ -208,7 +208,7 @@ async fn write_all(
             Ok(next) => cursor = next,
             Err(error) if error.code() == Some(Code::RevisionCompacted) => break too_old(query),
             Err(error) if query.all_or_nothing && error.code() == Some(Code::Conflict) => return Err(error.into()),
-            Err(error) => break explain(error).with(&resume),
+            Err(error) => break Error::from(error).with(&resume),
         }
     };
     // The node's message is about one batch, and earlier batches stay written.

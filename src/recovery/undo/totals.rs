@@ -36,8 +36,7 @@ impl Totals {
             self.leased.name(&item.key);
         }
         self.has_conflicts |= page.conflict_count > 0;
-        // An older node reports only `atomic`.
-        self.is_single_transaction = page.single_transaction || page.atomic;
+        self.is_single_transaction = page.single_transaction;
         self.revision = page.revision;
         self.is_approximate |= page.approximate;
         page.next_cursor

@@ -219,16 +219,18 @@ impl Archive {
         let folder = self.scratch.join("stage");
         let stage = Stage::open(&folder).map_err(|error| describe(&error))?;
         let no_keys = Identities::default();
-        let filling = stage.fill(&self.repository, &plan, &no_keys, |_| ());
+        let filling = stage.fill(&self.repository, &plan, &no_keys, None, |_| ());
         let staged = self.runtime.block_on(filling).map_err(|error| describe(&error))?;
         let config = StateConfig::new(64 << 20, 0);
         let loaded = rebuild::load(Arc::new(MemoryEngine::new()), config, staged.cluster, &staged.snapshot, None);
         let (mut machine, _) = loaded.map_err(|error| describe(&error))?;
-        // Unlike `quorate restore`, the library fails if the last hash is wrong.
+        // Unlike `quorate restore`, this check fails if the last hash is wrong.
         let skips_hashes = self.has_wrong_hashes && target != RestorePoint::Latest;
         let steps = staged.steps().filter(|step| !(skips_hashes && matches!(step, Ok(rebuild::Step::Mark(..)))));
-        let reached = rebuild::replay(&mut machine, steps, target, |_| ()).map_err(|error| describe(&error))?;
-        stage.remove().map_err(|error| describe(&error))?;
+        let replayed = rebuild::replay_unchecked(&mut machine, steps, target, |_| ());
+        let (reached, mismatches) = replayed.map_err(|error| describe(&error))?;
+        mismatches.check().map_err(|error| describe(&error))?;
+        std::fs::remove_dir_all(&folder).map_err(|error| describe(&error))?;
         let (oldest, level) = (machine.applied().compacted, machine.applied().level);
         Ok((reached.position.index.get(), Summary { revision: reached.revision, hash: reached.hash, oldest, level }))
     }

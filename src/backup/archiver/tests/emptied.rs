@@ -270,7 +270,7 @@ async fn a_broken_chain_is_reported_and_pauses_archiving_until_repaired() {
         let running = Running::start(&node, &repository, settings(), "n2");
         let status =
             running.until("the failure is reported", |status| status.broken.is_some() && status.errors > 3).await;
-        let broken = status.broken.clone().unwrap();
+        let (_, broken) = status.broken.clone().unwrap();
         assert!(broken.error.contains("manifest 2") || broken.error.contains("manifest 3"), "{}", broken.error);
         assert_eq!((status.archived, status.sent_full.objects), (None, 0), "no second archive is started");
         if damage != "gone" {
@@ -417,5 +417,5 @@ async fn a_manifest_missing_mid_chain_is_reported_by_the_periodic_check() {
     tokio::time::sleep(super::super::worker::CHECK_INTERVAL * 2).await;
     let status = running.until("the failure is reported", |status| status.broken.is_some()).await;
     assert_eq!(status.archived, None, "a restore would refuse");
-    assert_eq!(running.handle.broken().map(|(cause, _)| cause), Some(super::super::BrokenCause::Unreadable));
+    assert_eq!(status.broken.as_ref().map(|(cause, _)| *cause), Some(super::super::BrokenCause::Unreadable));
 }

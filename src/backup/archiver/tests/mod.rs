@@ -26,6 +26,7 @@ use crate::backup::format::manifest::Object;
 use crate::backup::format::seal::{Identities, OpenReader, Recipients};
 use crate::backup::format::segment::{SegmentReader, StateMark};
 use crate::backup::store::target;
+use crate::backup::store::transfer::UploadFile;
 use crate::backup::tests::faults::{Fault, Faults};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, SnapshotMeta};
@@ -118,6 +119,30 @@ fn write_snapshot(pinned: &PinnedState, dir: &std::path::Path) -> (std::path::Pa
 }
 
 impl LogSource for Node {
+    async fn confirm(&self, _: AppliedState) -> bool {
+        true
+    }
+
+    async fn catch_up(&self) -> bool {
+        false
+    }
+
+    async fn skip_lost_revisions(&self, _: Revision, _: WallTime) -> bool {
+        false
+    }
+
+    fn is_encrypted_at_rest(&self) -> bool {
+        false
+    }
+
+    fn is_copy(&self) -> bool {
+        false
+    }
+
+    fn parent_cluster(&self) -> Option<ClusterId> {
+        None
+    }
+
     fn reached(&self) -> Option<AppliedState> {
         let inner = self.inner.lock();
         let last = inner.log.last()?;
@@ -157,7 +182,7 @@ impl LogSource for Node {
         self.snapshots.subscribe().wait_for(|done| *done).await.unwrap();
         let pinned = self.inner.lock().machine.pin();
         let (path, meta) = write_snapshot(&pinned, self.dir.path());
-        Ok(SourceSnapshot { path, meta, held: Box::new(()) })
+        Ok(SourceSnapshot { file: UploadFile::at(&path), meta })
     }
 }
 

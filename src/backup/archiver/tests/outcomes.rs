@@ -82,7 +82,7 @@ async fn a_snapshot_uploaded_after_a_newer_one_is_not_added_to_a_manifest() {
     drop(running);
     let no_recipients = Recipients::default();
     let pace = |_| std::future::ready(());
-    let stored = store_snapshot(&repository, &snapshot.path, &snapshot.meta, &no_recipients, pace);
+    let stored = store_snapshot(&repository, snapshot.file, &snapshot.meta, &no_recipients, pace);
     let stored = UploadedObject { object: stored.await.unwrap(), at: clock::wall() };
     let source = Arc::clone(&node);
     let bandwidth = ByteRateLimiter::new(None);

@@ -15,7 +15,6 @@ pub enum CatalogueError {
         /// Its number.
         seq: u64,
         /// What is wrong with it.
-        #[source]
         source: ManifestError,
     },
     /// A manifest is missing between others.

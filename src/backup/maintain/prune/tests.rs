@@ -134,7 +134,15 @@ async fn the_only_snapshot_of_a_lost_archive_is_kept_until_the_new_archives_firs
     let mut archive = Archive::new(repository.clone(), Recipients::default()).await;
     let mut sample = Sample::new(1, 30);
     let (path, meta) = sample.snapshot();
-    let only = transfer::store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
+    let only = transfer::store_snapshot(
+        &repository,
+        transfer::UploadFile::at(&path),
+        &meta,
+        &archive.recipients,
+        async |_| {},
+    )
+    .await
+    .unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     sample.archive_full(&mut archive).await;
     let pruned = run(&repository, CLUSTER, options(&ALL), in_days(2)).await.unwrap();
@@ -158,7 +166,15 @@ async fn a_listed_object_that_predates_the_archive_does_not_count_as_lost() {
     let mut sample = Sample::new(1, 30);
     // Two nodes upload a first snapshot concurrently, and the later upload is listed first.
     let (path, meta) = sample.snapshot();
-    let other = transfer::store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
+    let other = transfer::store_snapshot(
+        &repository,
+        transfer::UploadFile::at(&path),
+        &meta,
+        &archive.recipients,
+        async |_| {},
+    )
+    .await
+    .unwrap();
     tokio::time::sleep(Duration::from_millis(20)).await;
     sample.archive_full(&mut archive).await;
     archive.catalogue.append(&repository, "n2", vec![other], vec![]).await.unwrap();

@@ -30,7 +30,7 @@ fn in_hours(hours: u64) -> WallTime {
 }
 
 async fn trim(archive: &Archive, hours: u64) -> Result<TrimSummary, TrimError> {
-    run(&archive.repository, CLUSTER, Duration::ZERO, in_hours(hours)).await
+    run(&archive.repository, CLUSTER, Duration::ZERO, Some(in_hours(hours)), false).await
 }
 
 async fn seqs(archive: &Archive) -> Vec<u64> {
@@ -48,9 +48,9 @@ async fn check(archive: &Archive) {
 async fn superseded_manifests_are_deleted_after_the_grace_period_and_object_lock() {
     let (mut archive, _) = archive(2 * BASE_EVERY + 3).await;
     assert_eq!(trim(&archive, 0).await.unwrap().removed, 0, "the grace period is not over");
-    let locked = run(&archive.repository, CLUSTER, 5 * GRACE, in_hours(4)).await.unwrap();
+    let locked = run(&archive.repository, CLUSTER, 5 * GRACE, Some(in_hours(4)), false).await.unwrap();
     assert_eq!(locked.removed, 0, "the store would refuse");
-    let planned = look(&archive.repository, CLUSTER, Duration::ZERO, in_hours(1)).await.unwrap();
+    let planned = run(&archive.repository, CLUSTER, Duration::ZERO, Some(in_hours(1)), true).await.unwrap();
     assert_eq!(seqs(&archive).await.len() as u64, 2 * BASE_EVERY + 3, "a dry run deletes nothing");
     assert_eq!(trim(&archive, 1).await.unwrap(), planned);
     assert_eq!((planned.removed as u64, planned.left), (2 * BASE_EVERY - 1, 4));

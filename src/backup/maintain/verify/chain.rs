@@ -133,15 +133,15 @@ pub(super) async fn readability(
 ) -> Result<(), StoreError> {
     let mut denied = None;
     for (object, error) in cold::unreadable(repository, objects).await {
-        match (error.cold_class(), &error) {
-            (Some(class), _) => report.findings.push(Finding::cold(object, class)),
+        match error {
+            StoreError::Cold { class, .. } => report.findings.push(Finding::cold(object, &class)),
             // Only a note, because operators may keep the nodes from reading their backups.
-            (None, StoreError::Forbidden { why }) => {
+            StoreError::Forbidden { why } => {
                 denied = Some(Finding::note(Some(&object.name), format!("reading it is denied ({why})"), DENIED));
             }
             // It was pruned after the listing.
-            (None, StoreError::Missing { .. }) => {}
-            (None, _) => return Err(error),
+            StoreError::Missing { .. } => {}
+            error => return Err(error),
         }
     }
     report.findings.extend(denied);
@@ -155,12 +155,9 @@ pub(super) async fn clock(
     report: &mut Report,
 ) -> Result<(), VerifyError> {
     let Some(head) = catalogue.head() else { return Ok(()) };
-    let stored = match repository.head(&Layout::new(catalogue.cluster()).manifest(head.seq)).await {
-        Ok(stored) => stored.stored_at.get(),
-        Err(StoreError::Missing { .. }) => return Ok(()),
-        Err(error) => return Err(error.into()),
-    };
-    let differ = stored.abs_diff(head.written_at);
+    let name = Layout::new(catalogue.cluster()).manifest(head.seq);
+    let Some(stored) = repository.find(&name).await? else { return Ok(()) };
+    let differ = stored.stored_at.get().abs_diff(head.written_at);
     if differ > SKEW_MILLIS_MAX {
         let what = format!(
             "the clocks of the store and of the node that wrote manifest {} differ by {} s",

@@ -23,6 +23,7 @@ use crate::backup::format::segment::{SegmentError, SegmentReader, StateMark};
 use crate::backup::restore::mismatches::HashMismatches;
 use crate::backup::restore::rebuild::{RebuildError, ScratchReplay};
 use crate::backup::store::repository::{Repository, StoreError};
+use crate::backup::store::transfer::LocalFile;
 use crate::backup::store::transfer::{self, FetchError};
 use crate::codec::framed::FrameError;
 use crate::encryption::DataFile;
@@ -73,15 +74,6 @@ struct FetchedObject<'a> {
     file: Result<LocalFile, Finding>,
 }
 
-struct LocalFile(PathBuf);
-
-impl Drop for LocalFile {
-    fn drop(&mut self) {
-        // A failure is harmless, because the whole scratch directory is removed at the end.
-        let _ = fs::remove_file(&self.0);
-    }
-}
-
 struct Fetcher<'a> {
     repository: &'a Repository,
     scope: VerifyOptions<'a>,
@@ -110,10 +102,8 @@ impl Fetcher<'_> {
             Err(FetchError::Store(StoreError::Missing { .. })) => {
                 Err(Finding::damage(Some(&object.name), "it can't be downloaded: it is missing", UNUSABLE_OBJECT))
             }
-            Err(FetchError::Store(error)) => match error.cold_class() {
-                Some(class) => Err(Finding::cold(object, class)),
-                None => return Err(error.into()),
-            },
+            Err(FetchError::Store(StoreError::Cold { class, .. })) => Err(Finding::cold(object, &class)),
+            Err(FetchError::Store(error)) => return Err(error.into()),
             Err(FetchError::Local { path, source }) => return Err(VerifyError::Scratch { path, source }),
             Err(FetchError::Open { source: OpenError::NoIdentity, .. }) => return Err(VerifyError::NoIdentity),
             Err(FetchError::Open { source: error @ OpenError::WrongIdentity, .. }) => {

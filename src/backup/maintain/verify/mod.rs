@@ -34,9 +34,10 @@ use crate::backup::store::repository::{ObjectInfo, Repository, StoreError};
 use crate::types::{ClusterId, LogPosition, WallTime};
 
 /// The verification level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     /// Every object exists and has the right size.
+    #[default]
     Exist = 1,
     /// The manifest chain is complete and consistent.
     Chain = 2,
@@ -157,7 +158,7 @@ pub struct RestorableRange {
 }
 
 /// The result of a verification.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
     /// The cluster.
     pub cluster: ClusterId,
@@ -216,25 +217,6 @@ impl Report {
             ..StoredReport::new(ReportKind::Verify, by, self.passed(), began, ended)
         }
     }
-
-    fn new(cluster: ClusterId, level: Level) -> Self {
-        Self {
-            cluster,
-            level,
-            head: None,
-            manifests: 0,
-            objects: 0,
-            bytes: 0,
-            runs: Vec::new(),
-            orphans: Vec::new(),
-            lost: Vec::new(),
-            entries: 0,
-            records: 0,
-            compared: 0,
-            reached: None,
-            findings: Vec::new(),
-        }
-    }
 }
 
 /// Why an archive can't be checked.
@@ -277,7 +259,6 @@ pub enum VerifyError {
         /// The path that failed.
         path: PathBuf,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
     /// The replay failed for a local reason.
@@ -296,7 +277,7 @@ pub async fn verify(
     progress: &(dyn Fn(Progress) + Send + Sync),
 ) -> Result<Report, VerifyError> {
     exists(repository, cluster).await?;
-    let mut report = Report::new(cluster, scope.level);
+    let mut report = Report { cluster, level: scope.level, ..Report::default() };
     let Some(catalogue) = chain::catalogue(repository, &mut report).await? else { return Ok(report) };
     report.head = catalogue.head();
     report.objects = catalogue.objects().count() as u64;

@@ -8,7 +8,7 @@ use sha2::{Digest as _, Sha256};
 use super::*;
 use crate::backup::format::manifest::{Manifest, ManifestState, Sha};
 use crate::backup::format::seal::Recipients;
-use crate::backup::store::transfer::{store_entries, store_snapshot};
+use crate::backup::store::transfer::{UploadFile, store_entries, store_snapshot};
 use crate::backup::tests::faults::{Fault, Faults};
 use crate::backup::tests::sample::{Archive, CLUSTER, Sample};
 use crate::codec::framed;
@@ -423,7 +423,8 @@ async fn an_unlisted_snapshot_just_before_the_archive_began_is_an_orphan_and_an_
         faults.set_ahead(std::time::Duration::from_secs(60 * minutes_earlier));
         let sample = Sample::new(1, 30);
         let (path, meta) = sample.snapshot();
-        let first = store_snapshot(&repository, &path, &meta, &archive.recipients, async |_| {}).await.unwrap();
+        let first =
+            store_snapshot(&repository, UploadFile::at(&path), &meta, &archive.recipients, async |_| {}).await.unwrap();
         // The test store shifts only the times of single-request uploads.
         let content = repository.get(&first.name, usize::MAX).await.unwrap();
         repository.delete(&first.name).await.unwrap();

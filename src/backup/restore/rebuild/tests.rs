@@ -20,6 +20,17 @@ use crate::storage::{FaultPoint, MemoryEngine};
 use crate::test_support::files::store_dir;
 use crate::types::LogIndex;
 
+/// A hash mismatch is an error unless a later hash matches.
+fn replay(
+    machine: &mut StateMachine,
+    steps: impl Iterator<Item = Result<Step, StageError>> + Send,
+    target: RestorePoint,
+    seen: impl FnMut(usize),
+) -> Result<ReplaySummary, RebuildError> {
+    let (reached, mismatches) = replay_unchecked(machine, steps, target, seen)?;
+    mismatches.check().map(|()| reached)
+}
+
 /// Downloads the objects for `target` into a temporary directory.
 async fn stage(
     repository: &Repository,
@@ -29,7 +40,7 @@ async fn stage(
 ) -> Result<(TempDir, StagedFiles), StageError> {
     let folder = store_dir().unwrap();
     let plan = plan::plan(catalogue, target).unwrap();
-    let staged = Stage::open(folder.path())?.fill(repository, &plan, keys, |_| ()).await?;
+    let staged = Stage::open(folder.path())?.fill(repository, &plan, keys, None, |_| ()).await?;
     Ok((folder, staged))
 }
 
@@ -203,7 +214,7 @@ async fn a_resumed_restore_downloads_only_missing_or_corrupt_files() {
     let fetched = async || {
         let kept = std::cell::Cell::new(0);
         let seen = |progress| kept.set(kept.get() + usize::from(matches!(progress, Progress::Kept(_))));
-        let staged = stage.fill(&repository, &plan, &Identities::default(), seen).await.unwrap();
+        let staged = stage.fill(&repository, &plan, &Identities::default(), None, seen).await.unwrap();
         (kept.get(), staged)
     };
     assert_eq!(fetched().await.0, 0);
@@ -372,7 +383,7 @@ async fn a_huge_size_in_a_manifest_fails_the_space_check_without_overflow() {
     let mut plan = plan::plan(&catalogue, RestorePoint::Latest).unwrap();
     plan.full.plain_bytes = u64::MAX;
     let stage = Stage::open(&folder.path().join("stage")).unwrap();
-    let error = stage.fill(&repository, &plan, &Identities::default(), |_| ()).await.map(drop).unwrap_err();
+    let error = stage.fill(&repository, &plan, &Identities::default(), None, |_| ()).await.map(drop).unwrap_err();
     assert!(matches!(error, StageError::NoRoom { needed: u64::MAX, plain: u64::MAX, .. }), "{error}");
 }
 

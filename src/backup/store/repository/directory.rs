@@ -69,10 +69,7 @@ impl DirectoryGuard {
         if self.id.is_some() && DirectoryId::read(repository).await?.map(|found| found.id) != self.id {
             return Ok(false);
         }
-        match repository.head(REPOSITORY).await {
-            Err(StoreError::Missing { .. }) => Ok(false),
-            found => found.map(|_| true),
-        }
+        Ok(repository.find(REPOSITORY).await?.is_some())
     }
 }
 

@@ -70,6 +70,17 @@ pub enum StoreError {
         /// The size limit.
         bytes_max: u64,
     },
+    /// Objects are in a storage class that can't be read, such as S3's Glacier.
+    #[error(
+        "objects in the storage class {class} can't be read; thaw {objects} (on S3: 'aws s3api restore-object'), wait \
+         until that has ended, and try again"
+    )]
+    Cold {
+        /// The storage class.
+        class: String,
+        /// The names of the objects.
+        objects: String,
+    },
     /// Everything else: the network, the disk, the store.
     #[error("{why}")]
     Failed {
@@ -82,22 +93,7 @@ impl StoreError {
     /// Whether trying again later may help.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Failed { .. } | Self::NoRoom { .. }) && self.cold_class().is_none()
-    }
-
-    /// The error for `objects` that are in a storage class that can't be read.
-    pub(in crate::backup) fn cold(class: &str, objects: &str) -> Self {
-        let why = format!(
-            "{COLD_PREFIX}{class} can't be read; thaw {objects} (on S3: 'aws s3api restore-object'), wait until that \
-             has ended, and try again"
-        );
-        Self::Failed { why }
-    }
-
-    /// The storage class, if this is an error from [`Self::cold`].
-    pub(crate) fn cold_class(&self) -> Option<&str> {
-        let Self::Failed { why } = self else { return None };
-        Some(why.strip_prefix(COLD_PREFIX)?.split_once(" can't")?.0)
+        matches!(self, Self::Failed { .. } | Self::NoRoom { .. })
     }
 
     /// Like [`Self::of`], for a create-only write.
@@ -156,10 +152,10 @@ impl StoreError {
         let why = shortened(&redact_urls(&message));
         let mentions = |codes: &[&str]| codes.iter().any(|code| message.contains(code));
         match error {
-            _ if mentions(&["BlobArchived"]) => Self::cold("Archive", name),
+            _ if mentions(&["BlobArchived"]) => Self::Cold { class: "Archive".to_owned(), objects: name.to_owned() },
             _ if mentions(&["InvalidObjectState"]) => {
                 let class = element(&message, "AccessTier").or_else(|| element(&message, "StorageClass"));
-                Self::cold(&shortened(class.unwrap_or("GLACIER or DEEP_ARCHIVE")), name)
+                Self::Cold { class: shortened(class.unwrap_or("GLACIER or DEEP_ARCHIVE")), objects: name.to_owned() }
             }
             _ if mentions(&NO_BUCKET) => Self::NoBucket { why },
             _ if mentions(&OTHER_REGION) => Self::Region { why },
@@ -213,9 +209,6 @@ pub(super) fn describe(error: &object_store::Error) -> String {
     }
     out.split_whitespace().collect::<Vec<_>>().join(" ")
 }
-
-/// How the error for a cold storage class begins. A variant for it would break programs that match on [`StoreError`].
-const COLD_PREFIX: &str = "objects in the storage class ";
 
 /// Error texts for a request with a header that the store does not know.
 const NOT_IMPLEMENTED: [&str; 3] = ["NotImplemented", "501 Not Implemented", "Unsupported header"];

@@ -39,7 +39,7 @@ async fn entries_and_snapshots_round_trip_with_and_without_encryption() {
         assert_eq!(read_segment(&to), entries);
 
         let mut sent = 0;
-        let full = store_snapshot(&repository, &path, &meta, &recipients, |bytes| {
+        let full = store_snapshot(&repository, UploadFile::at(&path), &meta, &recipients, |bytes| {
             sent += bytes;
             std::future::ready(())
         })
@@ -69,7 +69,7 @@ async fn a_multipart_snapshot_round_trips() {
     for (identities, recipients) in keys() {
         let (repository, faults) = Faults::repository();
         let mut parts = Vec::new();
-        let store = store_snapshot(&repository, &large, &meta, &recipients, |bytes| {
+        let store = store_snapshot(&repository, UploadFile::at(&large), &meta, &recipients, |bytes| {
             parts.push(bytes);
             std::future::ready(())
         });
@@ -81,7 +81,7 @@ async fn a_multipart_snapshot_round_trips() {
         assert_eq!(fs::read(&to).unwrap(), content);
 
         faults.set(Fault::FailParts(2));
-        assert!(store_snapshot(&repository, &large, &meta, &recipients, async |_| {}).await.is_err());
+        assert!(store_snapshot(&repository, UploadFile::at(&large), &meta, &recipients, async |_| {}).await.is_err());
         faults.clear();
         assert_eq!(repository.list("0000000000000007/full", None).await.unwrap().len(), 1, "nothing appeared");
     }
@@ -99,7 +99,7 @@ async fn a_very_large_object_uses_larger_parts_of_equal_size() {
     let (repository, _) = Faults::repository();
     let keys = Recipients::default();
     let mut parts = Vec::new();
-    let store = store_snapshot(&repository, &large, &meta, &keys, |bytes| {
+    let store = store_snapshot(&repository, UploadFile::at(&large), &meta, &keys, |bytes| {
         parts.push(bytes);
         std::future::ready(())
     });
@@ -233,8 +233,8 @@ async fn a_snapshot_is_read_through_its_opener_and_a_failure_there_stores_nothin
     let (repository, _) = Faults::repository();
     let keys = Recipients::default();
     let (path, meta) = sample.snapshot();
-    let corrupt = ContentOpener(Arc::new(|| Err(io::Error::other("corrupt"))));
-    let stored = store_snapshot_from(&repository, (&path, corrupt), &meta, &keys, |_| std::future::ready(())).await;
+    let corrupt = UploadFile { path, open: Box::new(|| Err(io::Error::other("corrupt"))) };
+    let stored = store_snapshot(&repository, corrupt, &meta, &keys, |_| std::future::ready(())).await;
     assert_eq!(stored.unwrap_err().to_string(), "corrupt");
     assert!(repository.list("0000000000000007/full", None).await.unwrap().is_empty());
 }

@@ -61,7 +61,7 @@ impl Fixture {
 
     async fn stage(&self, directory: &RestoreDirectory) -> StagedFiles {
         let stage = Stage::open(&directory.stage()).unwrap();
-        stage.fill(&self.repository, &self.plan, &Identities::default(), |_| ()).await.unwrap()
+        stage.fill(&self.repository, &self.plan, &Identities::default(), None, |_| ()).await.unwrap()
     }
 
     async fn restore(&self) -> RestoredCluster {

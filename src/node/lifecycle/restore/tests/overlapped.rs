@@ -16,7 +16,7 @@ impl Fixture {
 
     async fn fill(&self, plan: &Plan, snapshot: Option<GrowingFile>) -> Result<StagedFiles, StageError> {
         let stage = Stage::open(&self.data_dir().join(RESTORE_STAGE)).unwrap();
-        stage.fill_and_share(&self.repository, plan, &Identities::default(), snapshot, |_| ()).await
+        stage.fill(&self.repository, plan, &Identities::default(), snapshot, |_| ()).await
     }
 
     async fn finish_and_serve(&self, restore: OverlappedRestore, staged: StagedFiles) {

@@ -23,7 +23,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/sync/ paging runner source source_faults switchover",
     "src/transport/ pipe tcp",
     "src/wire/ operation txn",
-    "src/workload/ requests stats watcher",
 ];
 
 type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;

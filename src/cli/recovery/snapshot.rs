@@ -2,6 +2,8 @@
 //!
 //! `inspect` and `verify` need no cluster. A corrupt file is exit code 4.
 
+mod to_etcd;
+
 use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
@@ -13,7 +15,6 @@ use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields::{self, Field};
 use crate::cli::support::interrupt::interruptible;
-use crate::cli::transfer::snapshot_to_etcd::ToEtcd;
 use crate::client::SnapshotDownload;
 use crate::state::snapshot::{self, SnapshotError, SnapshotMeta};
 use crate::types::units::rfc3339_seconds;
@@ -25,7 +26,7 @@ pub(in crate::cli) enum SnapshotCommand {
     Save(Save),
     Inspect(Inspect),
     Verify(Verify),
-    ToEtcd(Box<ToEtcd>),
+    ToEtcd(Box<to_etcd::ToEtcd>),
 }
 
 /// Save a snapshot of the current state to a file
@@ -143,7 +144,7 @@ fn meta_fields(meta: &SnapshotMeta) -> Vec<Field> {
 
 /// The options that let a command save older data than the operator expects.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub(in crate::cli) struct DownloadArgs {
+struct DownloadArgs {
     /// If no endpoint has a quorum, take the highest revision that can be reached. It may lack acknowledged writes
     #[arg(long)]
     allow_stale: bool,
@@ -154,7 +155,7 @@ pub(in crate::cli) struct DownloadArgs {
 
 impl DownloadArgs {
     /// Refuses a snapshot that may be stale, or that is older than the `file` that it would replace.
-    pub(in crate::cli) fn check(self, download: &SnapshotDownload, file: Option<&Path>) -> Result<(), Failure> {
+    fn check(self, download: &SnapshotDownload, file: Option<&Path>) -> Result<(), Failure> {
         match download.staleness() {
             Some(reason) if self.allow_stale => note(&format!("warning: {reason}")),
             Some(reason) => {

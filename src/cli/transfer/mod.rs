@@ -3,5 +3,4 @@
 pub(super) mod export;
 pub(super) mod import;
 pub(super) mod migrate;
-pub(super) mod snapshot_to_etcd;
 pub(super) mod sync;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
+use super::{DownloadArgs, failure};
 use crate::backup::restore::plan::RestorePoint;
 use crate::cli::Failure;
 use crate::cli::failure::note;
 use crate::cli::output::Format;
-use crate::cli::recovery::snapshot::{DownloadArgs, failure};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;

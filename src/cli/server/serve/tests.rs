@@ -34,29 +34,10 @@ fn split_help(text: &str) -> (String, String) {
 
 /// The keys that have no flag, each with its doc comment.
 fn file_only_keys() -> Vec<(String, String)> {
-    let source = syn::parse_file(include_str!("../../../config/settings.rs")).unwrap();
-    let settings = source.items.iter().find_map(|item| match item {
-        syn::Item::Macro(item) if item.mac.path.is_ident("settings") => item.mac.parse_body::<syn::ItemStruct>().ok(),
-        _ => None,
-    });
-    let settings = settings.unwrap();
-    let file_only = settings.fields.iter().filter(|field| field.attrs.iter().any(is_arg_skip));
-    file_only.map(|field| (field.ident.as_ref().unwrap().to_string(), documentation(&field.attrs))).collect()
-}
-
-fn is_arg_skip(attribute: &syn::Attribute) -> bool {
-    matches!(&attribute.meta, syn::Meta::List(list) if list.path.is_ident("arg") && list.tokens.to_string() == "skip")
-}
-
-fn documentation(attributes: &[syn::Attribute]) -> String {
-    let line = |attribute: &syn::Attribute| match &attribute.meta {
-        syn::Meta::NameValue(pair) if pair.path.is_ident("doc") => match &pair.value {
-            syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(text), .. }) => Some(text.value().trim().to_owned()),
-            _ => None,
-        },
-        _ => None,
-    };
-    attributes.iter().filter_map(line).collect::<Vec<_>>().join(" ")
+    let flags = NodeSettings::augment_args(Command::new("file"));
+    let has_flag = |key: &str| flags.get_arguments().any(|flag| flag.get_id().as_str() == key);
+    let file_only = NodeSettings::DESCRIPTIONS.iter().filter(|(key, _)| !has_flag(key));
+    file_only.map(|(key, lines)| ((*key).to_owned(), lines.concat().trim().to_owned())).collect()
 }
 
 #[test]

@@ -224,7 +224,7 @@ fn prepare_process(command: &Command) -> Result<(), Failure> {
     if serves || creates_node || matches!(command, Command::Backup(_) | Command::Auth(_)) {
         process::permissions::restrict_new_files();
     }
-    if serves { Ok(process::hangup::survive()?) } else { Ok(()) }
+    if serves { Ok(process::signals::survive_hangup()?) } else { Ok(()) }
 }
 
 /// Passes on the exit code of the command that `lock` or `elect` ran.

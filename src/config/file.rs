@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::path::Path;
 
-use super::error::ConfigError;
+use super::ConfigError;
 use super::settings::NodeSettings;
 use crate::codec::{invisible, text};
 use crate::types::redact_urls;

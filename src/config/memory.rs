@@ -3,8 +3,8 @@
 //! The caches and buffers add up to at most four fifths of the budget. The rest is for the program, the allocator's
 //! overhead, clients, and maintenance such as loading a snapshot.
 
-use super::error::{ConfigError, invalid};
 use super::values::Size;
+use super::{ConfigError, invalid};
 use crate::host::memory::MemoryLimits;
 use crate::types::limits::TXN_BYTES_MAX;
 

@@ -4,49 +4,26 @@
 //! port or directory in use are found later, at start-up.
 
 mod advertised;
-mod archive;
 mod backup;
 mod declared;
 mod effective;
-mod error;
 pub(crate) mod etcd;
 mod example;
 mod file;
-mod listeners;
 mod memory;
 pub mod paths;
 pub(crate) mod secret_file;
 mod settings;
 mod sync;
-mod tls;
 mod values;
-mod verify;
 
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
 use std::time::Duration;
 
-pub(crate) use crate::backup::store::credentials::read as credentials;
-pub(crate) use archive::archive_config;
-pub(crate) use backup::BackupBlock;
-pub use backup::{Data, Direction, StoreOptions};
-pub use declared::DECLARE;
-pub use error::ConfigError;
-pub(crate) use example::example;
-pub(crate) use file::{syntax_hint, without_values};
-pub(crate) use settings::NodeSettings;
-pub use sync::SyncSettings;
-pub(crate) use values::LogLevel;
-pub use values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
-    InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
-};
-pub use verify::Interval;
-
-use self::advertised::Advertised;
-use self::error::invalid;
-use self::listeners::{Listen, loopback};
+use self::advertised::{Advertised, Listen, loopback};
 use self::memory::{IN_FLIGHT_BYTES_MIN, MemoryBudget, MemoryShares};
 use crate::api::{ApiConfig, JwtSettings};
 use crate::encryption::KeySource;
@@ -61,6 +38,20 @@ use crate::types::limits::{
     TXN_OPERATIONS_CEILING, VALUE_BYTES_MAX,
 };
 use crate::types::{LogIndex, LogPosition, NodeId, Term};
+
+pub(crate) use crate::backup::store::credentials::read as credentials;
+pub(crate) use backup::{BackupBlock, archive_config};
+pub use backup::{Data, Direction, StoreOptions};
+pub use declared::DECLARE;
+pub(crate) use example::example;
+pub(crate) use file::{syntax_hint, without_values};
+pub(crate) use settings::NodeSettings;
+pub use sync::SyncSettings;
+pub(crate) use values::LogLevel;
+pub use values::{
+    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
+    InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
+};
 
 /// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 7480;
@@ -280,7 +271,7 @@ impl ResolvedConfig {
         if data_dir.as_os_str().is_empty() {
             return invalid("--data-dir is empty; name a directory");
         }
-        let tls = tls::resolve(&settings)?;
+        let tls = tls_settings(&settings)?;
         let listen = Listen::of(&settings, &tls)?;
         let (client_addr, peer_addr) = listen.addresses(&settings)?;
         let rtt = checked!(settings.rtt, Span(RTT_DEFAULT), Span(RTT_MIN), Span(RTT_MAX), between)?.0;
@@ -325,8 +316,8 @@ impl ResolvedConfig {
             tuning: tuning(&settings, rtt, &memory)?,
             memory,
             response_memory: settings.in_flight_bytes_max.unwrap_or(memory.shares().responses),
-            archive: archive::archive(&settings)?,
-            verify: verify::resolve(&settings)?,
+            archive: backup::archive(&settings)?,
+            verify: verify_config(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),
             sync_files: settings.sync_files.clone(),
@@ -586,6 +577,126 @@ fn size(key: &str, value: Size, least: Size, most: Size) -> Result<Size, ConfigE
 fn default_threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     (cores / 2).clamp(1, RUNTIME_THREADS_DEFAULT_MAX)
+}
+
+/// Why a configuration can't be used. Each is one line for the operator.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConfigError {
+    /// The file can't be read.
+    #[error("can't read the configuration file {}: {why}", .path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        why: String,
+    },
+    /// The file is invalid.
+    #[error("{}:{line}: {why}", .path.display())]
+    Syntax {
+        /// The file.
+        path: PathBuf,
+        /// The line, from 1.
+        line: usize,
+        /// What is wrong there.
+        why: String,
+    },
+    /// A setting that has no default is missing.
+    #[error("--{flag} is missing; give the flag, {variable}, or {key} in the configuration file", key = flag.replace('-', "_"))]
+    Missing {
+        /// The flag.
+        flag: &'static str,
+        /// The environment variable.
+        variable: &'static str,
+    },
+    /// A setting is out of its range, or contradicts another.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+fn invalid<T>(message: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError::Invalid(message.into()))
+}
+
+fn tls_settings(settings: &NodeSettings) -> Result<TlsSettings, ConfigError> {
+    let basic = TlsSettings {
+        cert: settings.tls_cert.clone(),
+        key: settings.tls_key.clone(),
+        ca: settings.tls_ca.clone(),
+        client_ca: settings.tls_client_ca.clone(),
+        optional: settings.tls_optional.unwrap_or(false),
+        ..TlsSettings::default()
+    };
+    let tls = TlsSettings {
+        client_crl: settings.tls_client_crl.clone(),
+        peer_cert: settings.tls_peer_cert.clone(),
+        peer_key: settings.tls_peer_key.clone(),
+        peer_client_cert: settings.tls_peer_client_cert.clone(),
+        peer_client_key: settings.tls_peer_client_key.clone(),
+        peer_crl: settings.tls_peer_crl.clone(),
+        auto: settings.tls_auto.unwrap_or(false),
+        peer_auto: settings.tls_peer_auto.unwrap_or(false),
+        peer_plaintext: settings.tls_peer_plaintext.unwrap_or(false),
+        client_common_name: settings.tls_client_common_name.unwrap_or(false),
+        client_allowed_hostname: settings.tls_client_allowed_hostname.clone().unwrap_or_default().0,
+        peer_allowed_cn: settings.tls_peer_allowed_cn.clone().unwrap_or_default().0,
+        peer_allowed_hostname: settings.tls_peer_allowed_hostname.clone().unwrap_or_default().0,
+        cipher_suites: settings.tls_cipher_suites.clone().unwrap_or_default().0,
+        peer_identity: settings.tls_peer_identity.unwrap_or_default(),
+        min_version: settings.tls_min_version,
+        max_version: settings.tls_max_version,
+        ..basic.clone()
+    };
+    match tls.check() {
+        Ok(()) => Ok(tls),
+        Err(_) if tls == basic => {
+            invalid("TLS needs --tls-cert, --tls-key and --tls-ca; give all three, or no TLS settings")
+        }
+        Err(error) => invalid(error.to_string()),
+    }
+}
+
+/// The shortest and the longest interval.
+const INTERVAL_MIN: Span = Span(Duration::from_millis(100));
+const INTERVAL_MAX: Span = Span(Duration::from_hours(30 * 24));
+
+/// The lowest scrub rate limit. At this rate, a scrub's largest step takes about four minutes.
+const SCRUB_LIMIT_MIN: Rate = Rate(Size(64 * 1024));
+
+/// A duration, or `off`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Interval(pub Option<Span>);
+
+impl FromStr for Interval {
+    type Err = InvalidValue;
+
+    fn from_str(text: &str) -> Result<Self, InvalidValue> {
+        if text.trim().eq_ignore_ascii_case("off") { Ok(Self(None)) } else { text.parse().map(|span| Self(Some(span))) }
+    }
+}
+
+fn interval(flag: &str, given: Option<Interval>, default: Option<Duration>) -> Result<Option<Duration>, ConfigError> {
+    match given {
+        None => Ok(default),
+        Some(Interval(Some(span))) if !(INTERVAL_MIN..=INTERVAL_MAX).contains(&span) => {
+            invalid(format!("--{flag} is {span}; it must be {INTERVAL_MIN} to {INTERVAL_MAX}, or 'off'"))
+        }
+        Some(Interval(span)) => Ok(span.map(|span| span.0)),
+    }
+}
+
+fn verify_config(settings: &NodeSettings) -> Result<VerifyConfig, ConfigError> {
+    let default = VerifyConfig::default();
+    if let Some(limit) = settings.scrub_limit.filter(|limit| *limit < SCRUB_LIMIT_MIN) {
+        return invalid(format!(
+            "--scrub-limit is {limit}; it must be at least {SCRUB_LIMIT_MIN}; to have no scrubs, use --scrub-interval off"
+        ));
+    }
+    Ok(VerifyConfig {
+        compare_interval: interval("verify-interval", settings.verify_interval, default.compare_interval)?,
+        scrub_interval: interval("scrub-interval", settings.scrub_interval, default.scrub_interval)?,
+        scrub_bytes_per_second: settings.scrub_limit.map_or(default.scrub_bytes_per_second, |limit| limit.0.0),
+        repairs: settings.verify_repair.unwrap_or(default.repairs),
+    })
 }
 
 #[cfg(test)]

@@ -9,13 +9,12 @@ use std::path::PathBuf;
 use serde::Deserialize;
 
 use super::backup::BackupBlock;
-use super::paths;
 use super::sync::SyncSettings;
 use super::values::{
     Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, ListenUrls,
     LogFormat, LogLevel, Name, Names, Rate, Size, Span,
 };
-use super::verify::Interval;
+use super::{Interval, paths};
 use crate::tls::{PeerIdentity, TlsVersion};
 
 /// Declares the settings struct, and derives the descriptions and the merging from its fields. The `#[arg]` before a

@@ -571,3 +571,23 @@ fn the_nodes_of_a_development_cluster_share_its_memory() {
     assert_eq!(dev(900).unwrap()[2].memory.total, Size::mib(300));
     assert!(dev(512).unwrap_err().to_string().contains("at least 768MiB, which is 256MiB for each node"));
 }
+
+fn resolved(toml: &str) -> Result<VerifyConfig, String> {
+    let settings = NodeSettings::from_toml(toml, Path::new("test.toml")).map_err(|error| error.to_string())?;
+    verify_config(&settings).map_err(|error| error.to_string())
+}
+
+#[test]
+fn verification_is_on_by_default_and_each_part_can_be_turned_off() {
+    assert_eq!(resolved(""), Ok(VerifyConfig::default()));
+    let config = resolved("verify_interval = 'off'\nscrub_interval = '1h'\nverify_repair = false").unwrap();
+    assert_eq!((config.compare_interval, config.scrub_interval), (None, Some(Duration::from_hours(1))));
+    assert!(!config.repairs);
+}
+
+#[test]
+fn the_error_for_an_out_of_range_setting_names_its_flag_and_how_to_disable_the_check() {
+    let error = resolved("scrub_interval = '0s'").unwrap_err();
+    assert!(error.contains("--scrub-interval is 0s") && error.contains("'off'"), "{error}");
+    assert!(resolved("scrub_limit = '1KiB/s'").unwrap_err().contains("--scrub-limit is"));
+}

@@ -8,11 +8,11 @@ use std::{io, thread};
 
 use tokio_util::sync::CancellationToken;
 
-use super::hangup;
 use super::logs::{LOG_DEV, init_logs};
 use super::member::member_config;
 use super::runtime::block_on;
 use super::serve::{raise_file_limit, run_server, start_failure};
+use super::signals;
 use super::signals::signal;
 use super::systemd::Notifier;
 use crate::clock;
@@ -50,7 +50,7 @@ pub(crate) fn run<E: From<Error>>(nodes: Vec<ResolvedConfig>, ready: impl FnOnce
         thread::Builder::new().name("signals".into()).spawn(move || {
             let wait = block_on(1, async move {
                 let notifier = Notifier::default();
-                let signals = hangup::reload_until(signal()?, &notifier)?;
+                let signals = signals::reload_until(signal()?, &notifier)?;
                 tokio::select! {
                     () = signals => stop.cancel(),
                     () = stop.cancelled() => {}

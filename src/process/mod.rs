@@ -7,7 +7,6 @@ pub(crate) mod check;
 pub(crate) mod dev;
 pub(crate) mod drill;
 pub(crate) mod etcd;
-pub(crate) mod hangup;
 mod logs;
 pub(crate) mod machine;
 mod member;

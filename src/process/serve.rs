@@ -14,7 +14,7 @@ use super::member::member_config_with_secrets;
 use super::runtime::block_on;
 use super::signals::signal;
 use super::systemd::{Event, Notifier};
-use super::{hangup, permissions};
+use super::{permissions, signals};
 use crate::clock;
 use crate::config::{ResolvedConfig, secret_file};
 use crate::host::files::{self, RAISE_LIMIT};
@@ -104,7 +104,7 @@ async fn listen_for_probes(config: &ResolvedConfig) -> Result<Option<ProbeListen
 
 async fn serve_node(config: ResolvedConfig, etcd_mode: Option<EtcdMode<'_>>, notifier: &Notifier) -> Result<(), Error> {
     let opening = notifier.watch_runtime();
-    let signals = hangup::reload_until(signal()?, notifier)?;
+    let signals = signals::reload_until(signal()?, notifier)?;
     let mut member = member_config_with_secrets(&config)?;
     // Start the probe listener first: opening the data may take longer than a liveness probe waits.
     let probes = listen_for_probes(&config).await?;

@@ -4,7 +4,7 @@
 //! for confirmation before the last one. Until then nothing is changed, except that an interrupted recovery is
 //! finished.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::access::{AccessPlan, Point};
 use super::archive::comparison::{ArchiveAccess, Archives};
@@ -15,8 +15,8 @@ use super::error::Error;
 use super::fence::WitnessChoice;
 use super::files::key::{Encryption, KeyOptions};
 use super::files::snapshot::ReadableSnapshot;
+use super::node::nodes::Nodes;
 use super::observer::Observer;
-use super::preflight::Preflight;
 use super::rules::{Choices, OldData, Purpose};
 use super::safeguards::{Conclusion, Safeguards, Surroundings};
 use super::warnings::{warn_of_clock, warn_of_doubtful_writes};
@@ -25,8 +25,8 @@ use crate::node::{
     self, ArchiveConfig, ArchiveLocation, ConfiguredArchives, DeclarationParser, NewCluster, RecoverError,
     RecoverOptions, RecoverySource, Survivor,
 };
-use crate::raft::{FormerMembers, LogConfig, SalvageReport, WitnessLocation};
-use crate::types::ClusterId;
+use crate::raft::{FormerMembers, LogConfig, SalvageReport, WitnessLocation, disputed_entry};
+use crate::types::{ClusterId, LogPosition, Member};
 
 /// How far a recovery goes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -333,5 +333,53 @@ impl Inspection<'_> {
         warn_of_clock(&created, observer);
         let removed = survivor.cut_off().map(|(_, member, _)| member.name.clone()).collect();
         Ok(Outcome { created, salvage, conclusion: Some(conclusion), removed })
+    }
+}
+
+/// An old member at whose address a process responds.
+pub(crate) struct RespondingMember {
+    pub(crate) name: String,
+    pub(crate) peer_addr: String,
+    /// Whether the process reported the old cluster's id. TLS can hide the id.
+    pub(crate) is_confirmed: bool,
+}
+
+/// The results of the checks.
+///
+/// What the report of `quorate recover` says besides the data: running members, unknown backup targets, and a second
+/// history.
+pub(crate) struct Preflight {
+    pub(crate) responding: Vec<RespondingMember>,
+    /// Whether the result is only a copy beside the cluster.
+    pub(crate) is_copy: bool,
+    /// Why the safeguards forbid the recovery.
+    pub(crate) refusal: Option<Error>,
+    pub(crate) archive_warning: Option<&'static str>,
+    /// An entry of this node that its last leader lacks.
+    pub(crate) disputed_entry: Option<LogPosition>,
+}
+
+impl Preflight {
+    /// `knows_config` says whether the node's `[[backup]]` blocks are known.
+    pub(super) fn new(nodes: &Nodes, dir: &Path, survivor: &Survivor, knows_archive: bool, knows_config: bool) -> Self {
+        let survey = survivor.survey();
+        let responding = |Member { name, peer_addr, .. }: &Member| {
+            let is_confirmed = nodes.of(survey.cluster).any(|node| node.peer_addr == *peer_addr);
+            let member = RespondingMember { name: name.clone(), peer_addr: peer_addr.clone(), is_confirmed };
+            (is_confirmed || nodes.unidentified.contains(peer_addr)).then_some(member)
+        };
+        let archive_warning = match (knows_archive, knows_config) {
+            _ if survivor.identity().is_none() => None,
+            (false, _) => Some("No archive is known. If the cluster has one, give --config or --archive."),
+            (true, false) => Some("The directory records no [[backup]] target. If the node has one, give --config."),
+            (true, true) => None,
+        };
+        Self {
+            responding: survey.members.iter().filter_map(|(_, member, _)| responding(member)).collect(),
+            is_copy: false,
+            refusal: None,
+            archive_warning,
+            disputed_entry: disputed_entry(dir),
+        }
     }
 }

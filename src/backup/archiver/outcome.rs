@@ -5,12 +5,10 @@
 
 use std::time::Duration;
 
-use super::ArchiveError;
 use super::jobs::{JobOutcome, LogUpload, UploadedObject};
-use super::rollback;
-use super::source::{AppliedState, LogSource, SourceError};
 use super::status::{ArchivedPosition, Gap, UploadStats};
 use super::worker::{Worker, full_status, later};
+use super::{AppliedState, ArchiveError, LogSource, SourceError, rollback};
 use crate::backup::format::catalogue::{Catalogue, CatalogueError};
 use crate::backup::format::manifest::Object;
 use crate::clock;

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::source::LogSource;
+use super::LogSource;
 use crate::backup::format::catalogue::Catalogue;
 use crate::backup::format::manifest::Object;
 use crate::backup::restore::point_in_time;

@@ -13,9 +13,8 @@
 //! skips them: the next manifest lists all objects, has no predecessor, and has a higher number than theirs.
 
 mod error;
-mod gap;
-mod listing;
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -23,15 +22,14 @@ use bytes::Bytes;
 use futures::future::try_join_all;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 
-pub use self::error::CatalogueError;
-pub(crate) use self::gap::ChainGap;
-use self::listing::stored;
 use super::layout::{self, Kind, Layout};
 use super::manifest::{FORMAT_VERSION, Manifest, ManifestRetention, Object, Sha};
 use super::marker;
 use crate::backup::store::repository::{Repository, StoreError};
 use crate::clock;
 use crate::types::{ClusterId, LogPosition, WallTime};
+
+pub use self::error::CatalogueError;
 
 /// The size limit for a manifest, in bytes: enough to list several hundred thousand objects.
 pub const MANIFEST_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -609,6 +607,95 @@ async fn read_all(
     read.buffered(READS_AT_ONCE).try_collect().await
 }
 
+/// Where the readable part of a chain ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ChainGap {
+    /// The name of the first manifest that is missing.
+    pub(crate) missing: String,
+    /// How many manifests exist after it.
+    pub(crate) later: usize,
+}
+
+impl Catalogue {
+    /// Like [`Self::read`], but stops at the first gap after the newest base manifest.
+    ///
+    /// Reads a chain up to a missing manifest. A replica of a bucket has such gaps, because objects arrive in any
+    /// order.
+    ///
+    /// The result is only for reading. A writer would fork the chain, and pruning would delete the later data as
+    /// orphans.
+    pub(crate) async fn read_to_gap(
+        repository: &Repository,
+        cluster: ClusterId,
+    ) -> Result<(Self, Option<ChainGap>), CatalogueError> {
+        let error = match Self::read(repository, cluster).await {
+            Err(error @ CatalogueError::Gap { .. }) => error,
+            read => return read.map(|catalogue| (catalogue, None)),
+        };
+        let mut seqs = numbers(&stored(repository, cluster, None).await?);
+        seqs.drain(..seqs.iter().rposition(|seq| *seq == 1 || lists_all(*seq)).ok_or(error)?);
+        let readable = 1 + seqs.windows(2).take_while(|pair| pair[0] + 1 == pair[1]).count();
+        let later = seqs.split_off(readable).len();
+        // The manifest may have arrived since the first listing.
+        let gap =
+            (later > 0).then(|| ChainGap { missing: Layout::new(cluster).manifest(seqs[readable - 1] + 1), later });
+        Ok((Self::walk_over(repository, cluster, seqs, |_, _| ()).await?, gap))
+    }
+}
+
+/// The furthest lookup after the end of a listing. It limits the search in a store that claims to have every name.
+const DISTANCE_MAX: u64 = 1 << 20;
+
+/// The numbers of all stored manifests above `after`, ascending, and when each was stored.
+///
+/// Some stores list a new object late, or end a listing early. A restore would then stop before acknowledged writes,
+/// and an archiver would take its own manifests for lost. Manifests have consecutive numbers, so lookups find the rest.
+async fn stored(
+    repository: &Repository,
+    cluster: ClusterId,
+    after: Option<u64>,
+) -> Result<Vec<(u64, WallTime)>, StoreError> {
+    let layout = Layout::new(cluster);
+    let start_after = after.map(|seq| layout.manifest(seq));
+    let listed = repository.list(&layout.chain(), start_after.as_deref()).await?;
+    let mut found: BTreeMap<u64, WallTime> =
+        listed.iter().filter_map(|object| Some((layout.manifest_seq(&object.name)?, object.stored_at))).collect();
+    let after = after.unwrap_or(0);
+    let last = found.last_key_value().map_or(after, |(seq, _)| *seq);
+    // The distance doubles, so that the search ends even while a fast writer appends.
+    let mut distance = 1_u64;
+    while let Some(seq) = last.checked_add(distance).filter(|_| distance <= DISTANCE_MAX)
+        && stored_at(repository, &layout.manifest(seq)).await?.is_some()
+    {
+        distance *= 2;
+    }
+    let unlisted = (1..distance).filter_map(|step| last.checked_add(step)).collect();
+    found.extend(look_up(repository, cluster, unlisted).await?);
+    // A gap counts only if a lookup confirms it.
+    let newest = found.last_key_value().map_or(after, |(seq, _)| *seq);
+    for seq in (after.saturating_add(1)..newest).rev() {
+        if let Entry::Vacant(unlisted) = found.entry(seq) {
+            let Some(at) = stored_at(repository, &layout.manifest(seq)).await? else { break };
+            unlisted.insert(at);
+        }
+    }
+    Ok(found.into_iter().collect())
+}
+
+/// Those of these manifests that exist.
+async fn look_up(
+    repository: &Repository,
+    cluster: ClusterId,
+    seqs: Vec<u64>,
+) -> Result<Vec<(u64, WallTime)>, StoreError> {
+    let lookups = stream::iter(seqs).map(|seq| async move {
+        let at = stored_at(repository, &Layout::new(cluster).manifest(seq)).await?;
+        Ok::<_, StoreError>(at.map(|at| (seq, at)))
+    });
+    let found: Vec<Option<(u64, WallTime)>> = lookups.buffered(READS_AT_ONCE).try_collect().await?;
+    Ok(found.into_iter().flatten().collect())
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -618,6 +705,7 @@ mod tests {
 
     use super::*;
     use crate::backup::format::manifest::ManifestPosition;
+    use crate::backup::tests::faults::{Fault, Faults};
 
     const CLUSTER: ClusterId = ClusterId::new(7);
 
@@ -867,5 +955,46 @@ mod tests {
         assert_eq!(end, position(20).into());
         assert_eq!(path.iter().map(|object| object.last.index).collect::<Vec<_>>(), [12, 20]);
         assert_eq!(catalogue.end(), Some(position(20).into()));
+    }
+
+    #[tokio::test]
+    async fn a_chain_is_read_up_to_its_first_gap_after_the_newest_base_manifest() {
+        let repository = Faults::repository().0;
+        let cluster = ClusterId::new(7);
+        let mut written = Catalogue::empty(cluster);
+        let layout = Layout::new(cluster);
+        for _ in 0..BASE_EVERY + 9 {
+            written.append(&repository, "n1", vec![], vec![]).await.unwrap();
+        }
+        let without = async |seq| {
+            repository.delete(&layout.manifest(seq)).await.unwrap();
+            let (catalogue, gap) = Catalogue::read_to_gap(&repository, cluster).await?;
+            Ok::<_, CatalogueError>((catalogue.head().unwrap().seq, gap.map(|gap| (gap.missing, gap.later))))
+        };
+        let gap = |seq, later| (seq - 1, Some((layout.manifest(seq), later)));
+        assert_eq!(without(100).await.unwrap(), (BASE_EVERY + 9, None), "the base manifest replaces it");
+        assert_eq!(without(BASE_EVERY + 8).await.unwrap(), gap(BASE_EVERY + 8, 1));
+        assert_eq!(without(BASE_EVERY + 3).await.unwrap(), gap(BASE_EVERY + 3, 5));
+        assert_eq!(without(BASE_EVERY).await.unwrap(), gap(100, 162));
+        assert!(matches!(without(1).await, Err(CatalogueError::Gap { .. })));
+    }
+
+    #[tokio::test]
+    async fn manifests_that_a_listing_omits_are_found() {
+        let (repository, faults) = Faults::repository();
+        let cluster = ClusterId::new(7);
+        let mut written = Catalogue::empty(cluster);
+        for _ in 0..11 {
+            written.append(&repository, "n1", vec![], vec![]).await.unwrap();
+        }
+        for unlisted in [".json", "11.json", "05.json", "01.json"] {
+            faults.set(Fault::Unlisted(unlisted));
+            assert_eq!(Catalogue::read(&repository, cluster).await.unwrap().head(), written.head(), "{unlisted}");
+            assert_eq!(written.refresh(&repository).await.unwrap(), 0, "{unlisted}");
+            assert_eq!(missing(&repository, cluster, 1..=11).await.unwrap(), None, "{unlisted}");
+        }
+        repository.delete(&Layout::new(cluster).manifest(6)).await.unwrap();
+        faults.set(Fault::Unlisted(".json"));
+        assert!(matches!(Catalogue::read(&repository, cluster).await, Err(CatalogueError::Gap { seq: 6 })));
     }
 }

@@ -3,7 +3,6 @@
 pub mod copy;
 pub mod maintenance;
 pub mod prune;
-pub(super) mod required;
 pub mod retention;
 pub mod schedule;
 pub mod trim;

@@ -1,6 +1,5 @@
 //! Restores the state at a point of an archive: plans, downloads and replays it.
 
-pub(crate) mod catch_up;
 pub mod mismatches;
 pub mod plan;
 pub mod point_in_time;

@@ -12,6 +12,7 @@ use std::ops::RangeInclusive;
 
 use super::point_in_time::{self, ClockAnomaly};
 use crate::backup::format::catalogue::Catalogue;
+use crate::backup::format::layout::is_encrypted;
 use crate::backup::format::manifest::Object;
 use crate::types::units::rfc3339;
 use crate::types::{ClusterId, LogIndex, LogPosition, Revision, WallTime};
@@ -459,6 +460,61 @@ pub(crate) fn plan_within(
         }
     }
     Ok(chosen)
+}
+
+/// The objects that lead to the end of an archive.
+///
+/// An archive holds only committed entries. So local data that lacks the archive's last entry is either behind, or ends
+/// with entries that were never committed. Local data that has that entry needs nothing from the archive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CatchUpPlan {
+    pub(crate) cluster: ClusterId,
+    /// The archived snapshot that replaces the local data; `None` if the segments continue the local data.
+    pub(crate) full: Option<Object>,
+    /// The entry after which the segments are applied. Local entries after it are not used.
+    pub(crate) after: LogPosition,
+    pub(crate) segments: Vec<Object>,
+    /// The last entry that is reached.
+    pub(crate) end: LogPosition,
+}
+
+impl CatchUpPlan {
+    /// The plan that reaches furthest with the smallest download; `None` if the archive adds nothing.
+    ///
+    /// `is_local` says whether the local data includes a committed entry. `committed` lists entries that are known to
+    /// be committed, and must include the end of the local snapshot.
+    pub(crate) fn new(
+        catalogue: &Catalogue,
+        committed: impl IntoIterator<Item = LogPosition>,
+        is_local: impl Fn(LogPosition) -> bool,
+    ) -> Option<Self> {
+        let plan = |full: Option<&Object>, after| Self { full: full.cloned(), ..Self::log_after(catalogue, after) };
+        let archived = catalogue.objects().flat_map(|object| [object.previous, Some(object.last)]).flatten();
+        let common = archived.map(LogPosition::from).chain(committed).filter(|entry| is_local(*entry)).max();
+        let from_local = common.map(|after| plan(None, after));
+        let from_snapshot = catalogue.newest_full().map(|full| plan(Some(full), full.last.into()));
+        let useful = from_local.into_iter().chain(from_snapshot).filter(|plan| !is_local(plan.end));
+        useful.max_by_key(|plan| (plan.end, std::cmp::Reverse(plan.bytes())))
+    }
+
+    /// The plan that reads only the log after an entry, as far as it has no gap.
+    pub(crate) fn log_after(catalogue: &Catalogue, after: LogPosition) -> Self {
+        let (end, path) = catalogue.follow(after);
+        Self { cluster: catalogue.cluster(), full: None, after, segments: path.into_iter().cloned().collect(), end }
+    }
+
+    pub(crate) fn objects(&self) -> impl Iterator<Item = &Object> {
+        self.full.iter().chain(&self.segments)
+    }
+
+    /// The number of bytes to download.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.objects().map(|object| object.bytes).fold(0, u64::saturating_add)
+    }
+
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.objects().any(|object| is_encrypted(&object.name))
+    }
 }
 
 #[cfg(test)]

@@ -15,8 +15,7 @@ use backon::{ExponentialBuilder, Retryable as _};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 
-use super::catch_up::CatchUpPlan;
-use super::plan::{Plan, RestorePoint};
+use super::plan::{CatchUpPlan, Plan, RestorePoint};
 use super::point_in_time::{self, TimeLocator};
 use super::rebuild::Step;
 use crate::backup::format::layout::Kind;

@@ -1,4 +1,4 @@
-//! Builds object store clients from their settings.
+//! Builds object store clients, and their HTTP client, from options, the environment and AWS profiles.
 //!
 //! Settings come from the target's options, then from the environment variables that each cloud's own tools read. For
 //! S3, the profile in `~/.aws` is used if neither has credentials. Instance roles come last.
@@ -6,21 +6,27 @@
 //! Every request has a timeout. An `http://` endpoint needs no further setting and no certificates; all others use TLS.
 //! Uploads to AWS carry a checksum, which buckets with a default object lock require.
 
+use std::error::Error;
+use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::client::{HttpClient, HttpConnector};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{BackoffConfig, ClientConfigKey as Setting, ClientOptions, ObjectStore, RetryConfig};
+use reqwest::{ClientBuilder, NoProxy, Proxy};
 use url::Url;
 
-use super::connector::{self, Connector};
 use super::target::Options;
-use super::{aws_profile, text_file};
-use crate::tls::{self, ServerTrust};
+use super::text_file;
+use crate::net::http_resolver::HttpResolver;
+use crate::net::names::Server;
+use crate::tls::{self, ClientTls, ServerTrust};
 use crate::types::redact_urls;
+use crate::types::units::parse_case_sensitive_duration;
 
 /// How long connecting to a store may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -239,7 +245,7 @@ impl Cloud {
         let has_role = has("aws_web_identity_token_file") && has("aws_role_arn");
         let has_key = KEY_PAIR.into_iter().any(has) || has("aws_skip_signature");
         if self == Self::S3 && !has_role && !has_key {
-            let profile = aws_profile::options(&variables, std::env::home_dir())?;
+            let profile = profile_options(&variables, std::env::home_dir())?;
             settings = self.merged(&settings, profile);
         }
         if self == Self::Google {
@@ -366,7 +372,205 @@ fn variables() -> Options {
 }
 
 fn is_true(value: &str) -> bool {
-    connector::boolean(value) == Some(true)
+    boolean(value) == Some(true)
+}
+
+/// The size limit for each of the two files, in bytes.
+const PROFILE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// The profile that is used if the environment names none.
+const DEFAULT_PROFILE: &str = "default";
+
+/// The supported profile settings, each with the store option that it sets.
+const PROFILE_SETTINGS: [(&str, &str); 9] = [
+    ("aws_access_key_id", "aws_access_key_id"),
+    ("aws_secret_access_key", "aws_secret_access_key"),
+    ("aws_session_token", "aws_session_token"),
+    ("region", "aws_region"),
+    ("endpoint_url", "aws_endpoint"),
+    ("ca_bundle", "ca_bundle"),
+    ("role_arn", "aws_role_arn"),
+    ("role_session_name", "aws_role_session_name"),
+    ("web_identity_token_file", "aws_web_identity_token_file"),
+];
+
+/// The options of the profile that the environment names, or of the default one; none if there is no such file.
+///
+/// # Errors
+/// A named profile does not exist, or has no usable credentials.
+///
+/// A profile is used completely or not at all. A named profile that can't be used is an error, never a fallback to
+/// another identity. Profiles that get their credentials from another program or a login are not supported.
+pub(in crate::backup) fn profile_options(variables: &Options, home: Option<PathBuf>) -> Result<Options, String> {
+    let named = variables.get("AWS_PROFILE").or_else(|| variables.get("AWS_DEFAULT_PROFILE"));
+    let name = named.map_or(DEFAULT_PROFILE, String::as_str);
+    let folder = home.unwrap_or_default().join(".aws");
+    let file = |set: &str, own: &str| variables.get(set).map_or_else(|| folder.join(own), PathBuf::from);
+    let files = [file("AWS_CONFIG_FILE", "config"), file("AWS_SHARED_CREDENTIALS_FILE", "credentials")];
+    let mut profile = Options::new();
+    let mut exists = false;
+    let mut unreadable = None;
+    for path in &files {
+        // Like AWS's tools, treat an unreadable file as absent.
+        let text = text_file::read(path, PROFILE_BYTES_MAX).unwrap_or_default();
+        let section = section(&text, name, |line, why| {
+            unreadable.get_or_insert_with(|| format!("{}:{line}: {why}", path.display()));
+        });
+        exists |= section.is_some();
+        profile.extend(section.unwrap_or_default());
+    }
+    let has = |key: &str| profile.contains_key(key);
+    let has_role = has("role_arn") && has("web_identity_token_file");
+    let has_key = has("aws_access_key_id") && has("aws_secret_access_key") && !has("role_arn");
+    if let (Some(_), Some(why)) = (named, unreadable) {
+        return Err(why);
+    }
+    match named {
+        _ if has_role || has_key => {}
+        None => return Ok(Options::new()),
+        Some(name) => {
+            let [config, credentials] = files.each_ref().map(|path| path.display());
+            return Err(match exists {
+                false => format!("AWS_PROFILE is {name}, and there is no such profile in {credentials} or {config}"),
+                true => format!(
+                    "AWS_PROFILE is {name}, and that profile has no access key in {credentials} or {config}; add \
+                     one, or put the output of `aws configure export-credentials --profile {name} --format env` into \
+                     the environment"
+                ),
+            });
+        }
+    }
+    let taken = PROFILE_SETTINGS.iter().filter_map(|(key, option)| Some(((*option).to_owned(), profile.remove(*key)?)));
+    Ok(taken.collect())
+}
+
+/// The settings of one profile, except nested ones. Calls `unreadable` with the line and the reason for each supported
+/// value that can't be parsed.
+fn section(text: &str, name: &str, mut unreadable: impl FnMut(usize, String)) -> Option<Options> {
+    let mut found = None;
+    let mut inside = false;
+    let lines = (1..).zip(text.lines());
+    for (number, line) in lines.filter(|(_, line)| !text_file::is_comment(line) && !line.starts_with([' ', '\t'])) {
+        if let Some(header) = line.trim_start_matches(text_file::is_blank).strip_prefix('[') {
+            let header = header.split(']').next().unwrap_or_default().trim();
+            inside = header.strip_prefix("profile ").map_or(header, str::trim) == name;
+            if inside {
+                found.get_or_insert_with(Options::new);
+            }
+        } else if let (true, Some(settings), Some((key, value))) = (inside, &mut found, line.split_once('=')) {
+            let key = key.trim_matches(text_file::is_blank).to_ascii_lowercase();
+            match text_file::value(value) {
+                // An empty value is unset, as in the environment.
+                Ok("") => {}
+                Ok(value) => drop(settings.insert(key, value.to_owned())),
+                Err(why) if PROFILE_SETTINGS.iter().any(|(taken, _)| *taken == key) => {
+                    unreadable(number, format!("the value of {key} can't be read: {why}"));
+                }
+                Err(_) => {}
+            }
+        }
+    }
+    found
+}
+
+type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Builds the clients for a store, and for the services that issue its credentials.
+///
+/// It verifies certificates and resolves names as the rest of the process does. object_store's own client can't trust a
+/// self-signed certificate, which openssl creates with `CA:TRUE`.
+#[derive(Debug)]
+pub(super) struct Connector(pub(super) ServerTrust);
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let client = self.client(&Settings(options));
+        client.map(HttpClient::new).map_err(|source| object_store::Error::Generic { store: "HTTP client", source })
+    }
+}
+
+impl Connector {
+    fn client(&self, settings: &Settings<'_>) -> Result<reqwest::Client, BoxError> {
+        let allows_plain = settings.flag(Setting::AllowHttp)?;
+        let resolver = HttpResolver {
+            server: if allows_plain { Server::Unverified } else { Server::Verified },
+            shuffles: settings.flag(Setting::RandomizeAddresses)?,
+        };
+        let agent = settings.text(Setting::UserAgent).unwrap_or_else(|| "quorate".to_owned());
+        let mut client = ClientBuilder::new().https_only(!allows_plain).dns_resolver(resolver).user_agent(agent);
+        // Decompression would change `Content-Length`, which is the object's size.
+        client = client.no_gzip().no_brotli().no_zstd().no_deflate();
+        if let Some(url) = settings.text(Setting::ProxyUrl) {
+            let excluded = settings.text(Setting::ProxyExcludes).and_then(|hosts| NoProxy::from_string(&hosts));
+            client = client.proxy(Proxy::all(url)?.no_proxy(excluded));
+        }
+        let tls = match settings.flag(Setting::AllowInvalidCertificates)? {
+            true => ClientTls::without_verification(None)?,
+            false => self.0.client_tls()?,
+        };
+        let mut tls = tls.config();
+        let protocols: &[&str] = if settings.flag(Setting::Http2Only)? {
+            client = client.http2_prior_knowledge();
+            &["h2"]
+        } else if settings.flag(Setting::Http1Only)? {
+            client = client.http1_only();
+            &["http/1.1"]
+        } else {
+            &["h2", "http/1.1"]
+        };
+        tls.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+        Ok(with_limits(client, settings)?.tls_backend_preconfigured(tls).build()?)
+    }
+}
+
+fn with_limits(mut client: ClientBuilder, settings: &Settings<'_>) -> Result<ClientBuilder, BoxError> {
+    type Apply = fn(ClientBuilder, Duration) -> ClientBuilder;
+    let durations: [(Setting, Apply); 6] = [
+        (Setting::Timeout, ClientBuilder::timeout),
+        (Setting::ConnectTimeout, ClientBuilder::connect_timeout),
+        (Setting::ReadTimeout, ClientBuilder::read_timeout),
+        (Setting::PoolIdleTimeout, ClientBuilder::pool_idle_timeout),
+        (Setting::Http2KeepAliveInterval, ClientBuilder::http2_keep_alive_interval),
+        (Setting::Http2KeepAliveTimeout, ClientBuilder::http2_keep_alive_timeout),
+    ];
+    for (setting, apply) in durations {
+        if let Some(duration) = settings.parsed(setting, "a duration such as 30s", parse_case_sensitive_duration)? {
+            client = apply(client, duration);
+        }
+    }
+    if let Some(count) = settings.parsed(Setting::PoolMaxIdlePerHost, "a number", |text| text.parse().ok())? {
+        client = client.pool_max_idle_per_host(count);
+    }
+    let frame_bytes: Option<u32> = settings.parsed(Setting::Http2MaxFrameSize, "a number", |text| text.parse().ok())?;
+    let pings_while_idle = settings.flag(Setting::Http2KeepAliveWhileIdle)?;
+    Ok(client.http2_max_frame_size(frame_bytes).http2_keep_alive_while_idle(pings_while_idle))
+}
+
+/// The options that every cloud's client has.
+struct Settings<'a>(&'a ClientOptions);
+
+impl Settings<'_> {
+    fn text(&self, setting: Setting) -> Option<String> {
+        self.0.get_config_value(&setting)
+    }
+
+    fn parsed<T>(&self, setting: Setting, expected: &str, parse: fn(&str) -> Option<T>) -> Result<Option<T>, String> {
+        let invalid = || format!("the option {} must be {expected}", setting.as_ref());
+        self.text(setting).map(|text| parse(&text).ok_or_else(invalid)).transpose()
+    }
+
+    fn flag(&self, setting: Setting) -> Result<bool, String> {
+        self.parsed(setting, "true or false", boolean).map(Option::unwrap_or_default)
+    }
+}
+
+/// Parses a boolean as the store clients do.
+pub(super) fn boolean(value: &str) -> Option<bool> {
+    match value.to_ascii_lowercase().as_str() {
+        "1" | "true" | "on" | "yes" | "y" => Some(true),
+        "0" | "false" | "off" | "no" | "n" => Some(false),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -523,5 +727,51 @@ mod tests {
             let error = complete(Cloud::S3, settings, false).unwrap_err();
             assert!(error.contains("ca-certificates") && error.contains("SSL_CERT_FILE"), "{error}");
         }
+    }
+
+    fn chosen(variables: &[(&str, &str)], credentials: &str, config: &str) -> Result<Options, String> {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join(".aws")).unwrap();
+        std::fs::write(home.path().join(".aws/credentials"), credentials).unwrap();
+        std::fs::write(home.path().join(".aws/config"), config).unwrap();
+        profile_options(&pairs(variables), Some(home.path().to_owned()))
+    }
+
+    const CREDENTIALS: &str = "[default]\naws_access_key_id = one\naws_secret_access_key=first # of the store\n\n\
+         [backup]\naws_access_key_id = two\naws_secret_access_key = second\n";
+    const CONFIG: &str = "[default]\nregion = eu-west-1\noutput = json\n\n[profile backup]\nregion = eu-central-1\n\
+         s3 =\n  region = nowhere\nendpoint_url = https://s3.example\n\n[profile login]\nsso_session = x\nregion = x\n";
+
+    #[test]
+    fn a_profile_provides_credentials_region_and_endpoint() {
+        let default =
+            pairs(&[("aws_access_key_id", "one"), ("aws_region", "eu-west-1"), ("aws_secret_access_key", "first")]);
+        assert_eq!(chosen(&[], CREDENTIALS, CONFIG).unwrap(), default);
+        let backup = pairs(&[
+            ("aws_access_key_id", "two"),
+            ("aws_endpoint", "https://s3.example"),
+            ("aws_region", "eu-central-1"),
+            ("aws_secret_access_key", "second"),
+        ]);
+        assert_eq!(chosen(&[("AWS_PROFILE", "backup")], CREDENTIALS, CONFIG).unwrap(), backup);
+        let role = "[default]\nrole_arn = arn\nweb_identity_token_file = /token\n";
+        let expected = pairs(&[("aws_role_arn", "arn"), ("aws_web_identity_token_file", "/token")]);
+        assert_eq!(chosen(&[], "", role).unwrap(), expected);
+    }
+
+    #[test]
+    fn an_aws_profile_without_an_access_key_is_an_error_only_if_explicitly_selected() {
+        assert_eq!(chosen(&[], "", CONFIG).unwrap(), Options::new());
+        for (name, expected) in [("login", "export-credentials"), ("bakcup", "no such profile")] {
+            let error = chosen(&[("AWS_PROFILE", name)], CREDENTIALS, CONFIG).unwrap_err();
+            assert!(error.contains(expected) && error.contains(name) && error.contains(".aws/credentials"), "{error}");
+        }
+        let open = "[x]\naws_access_key_id=a\naws_secret_access_key=\"hunter2\n";
+        let error = chosen(&[("AWS_PROFILE", "x")], open, "").unwrap_err();
+        assert!(error.contains("credentials:3: the value of aws_secret") && !error.contains("hunter2"), "{error}");
+        assert_eq!(chosen(&[], &open.replace('x', "default"), "").unwrap(), Options::new());
+        // A profile with `role_arn` is rejected although it has a key: that key may only be allowed to assume the role.
+        let assumed = "[x]\naws_access_key_id=a\naws_secret_access_key=b\nrole_arn=c\nsource_profile=default\n";
+        assert!(chosen(&[("AWS_PROFILE", "x")], assumed, "").is_err());
     }
 }

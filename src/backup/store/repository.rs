@@ -6,20 +6,22 @@
 
 pub(crate) mod directory;
 mod error;
-mod resume;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, SeekFrom};
+use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use backon::BackoffBuilder as _;
 use bytes::{Bytes, BytesMut};
 use futures::future::join_all;
-use futures::stream::BoxStream;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path;
+use object_store::retry::{RetryContext, RetryFailure, RetryPolicy};
 use object_store::{
     GetOptions, GetResult, GetResultPayload, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
     PutMultipartOptions, PutOptions, PutPayload,
@@ -30,12 +32,13 @@ use tokio_util::io::ReaderStream;
 use tokio_util::task::TaskTracker;
 
 use self::directory::DirectoryGuard;
-pub use self::error::StoreError;
 use self::error::{describe, is_contended};
-use self::resume::{Download, PartRetries};
 use super::bucket::REQUEST_TIMEOUT;
+use crate::clock;
 use crate::rate_limit::ByteRateLimiter;
 use crate::types::WallTime;
+
+pub use self::error::StoreError;
 
 /// The minimum part size of a multipart upload, in bytes (see [`part_bytes`]). It is above the stores' minimum, and
 /// small enough to keep a few parts in memory.
@@ -564,6 +567,129 @@ async fn abort_upload(mut upload: Box<dyn MultipartUpload>, object: String) {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(object, %error, "can't remove an aborted upload"),
         Err(error) => tracing::debug!(object, %error, "can't remove an aborted upload"),
+    }
+}
+
+/// A transfer fails once it has made no progress for this long.
+const OUTAGE_MAX: Duration = if cfg!(test) { Duration::from_millis(50) } else { Duration::from_mins(2) };
+
+const RETRY_PAUSE: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 500 });
+
+/// The minimum number of attempts to upload a part. One attempt on a slow link can take all of [`OUTAGE_MAX`].
+const PART_ATTEMPTS_MIN: usize = 5;
+
+type Pieces = BoxStream<'static, Result<Bytes, StoreError>>;
+
+/// The download of a range of an object.
+///
+/// object_store counts its retry timeout from the start of a request, so it never repeats one that has run for long.
+struct Download {
+    store: Arc<dyn ObjectStore>,
+    path: Path,
+    name: String,
+    /// The byte range that has not arrived yet.
+    rest: Range<u64>,
+    response: Option<Pieces>,
+    /// Whether the object is a local file. Disk errors are not retried.
+    is_local: bool,
+}
+
+impl Download {
+    fn new(store: Arc<dyn ObjectStore>, path: Path, name: String, range: Range<u64>) -> Self {
+        Self { store, path, name, rest: range, response: None, is_local: false }
+    }
+
+    /// Continues the download from `response`, which holds the remaining byte range.
+    fn read_from(&mut self, response: GetResult) -> &mut Pieces {
+        self.is_local = matches!(response.payload, GetResultPayload::File(..));
+        self.response.insert(content(&self.name, response))
+    }
+
+    fn into_stream(self) -> Pieces {
+        let next = |mut download: Self| async move { Ok(download.next().await?.map(|piece| (piece, download))) };
+        stream::try_unfold(self, next).boxed()
+    }
+
+    async fn next(&mut self) -> Result<Option<Bytes>, StoreError> {
+        let mut failed_at = None;
+        loop {
+            let error = match self.try_next().await {
+                Err(error) if error.is_transient() && !self.is_local => error,
+                result => return result,
+            };
+            if self.rest.is_empty() {
+                return Ok(None);
+            }
+            match failed_at {
+                None => {
+                    tracing::warn!(object = self.name, offset = self.rest.start, %error, "download failed; resuming");
+                    failed_at = Some(clock::now());
+                }
+                Some(at) if at.elapsed() >= OUTAGE_MAX => return Err(error),
+                Some(_) => tokio::time::sleep(RETRY_PAUSE).await,
+            }
+            self.response = None;
+        }
+    }
+
+    async fn try_next(&mut self) -> Result<Option<Bytes>, StoreError> {
+        let response = if let Some(response) = &mut self.response {
+            response
+        } else {
+            let options = GetOptions { range: Some(self.rest.clone().into()), ..GetOptions::default() };
+            let response = with_timeout(ANSWER_TIMEOUT, self.store.get_opts(&self.path, options)).await?;
+            self.read_from(response.map_err(|error| StoreError::of(&self.name, &error))?)
+        };
+        while let Some(piece) = response.try_next().await? {
+            // An empty piece is no progress.
+            if !piece.is_empty() {
+                self.rest.start += piece.len() as u64;
+                return Ok(Some(piece));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The retry policy for the parts of a multipart upload.
+#[derive(Debug, Default)]
+struct PartRetries {
+    has_retried: AtomicBool,
+}
+
+impl PartRetries {
+    /// Waits for a part to be stored. Each attempt gets at least `limit`.
+    async fn wait(
+        &self,
+        limit: Duration,
+        mut part: object_store::UploadPart,
+    ) -> Result<object_store::Result<()>, StoreError> {
+        loop {
+            let result = with_timeout(limit, &mut part).await;
+            if !self.has_retried.swap(false, Ordering::Relaxed) || result.is_ok() {
+                return result;
+            }
+        }
+    }
+}
+
+#[async_trait::async_trait]
+impl RetryPolicy for PartRetries {
+    async fn retry(&self, context: RetryContext) -> bool {
+        let is_transient = match context.failure {
+            // S3 reports some errors in the body of an HTTP 200 response.
+            RetryFailure::Status(status) => matches!(status.as_u16(), 200 | 408 | 429 | 500 | 502..=504),
+            _ => true,
+        };
+        if !is_transient || context.attempt >= PART_ATTEMPTS_MIN && context.elapsed >= OUTAGE_MAX {
+            return false;
+        }
+        if context.attempt == 1 {
+            tracing::warn!(failure = ?context.failure, "the upload of a part failed; sending it again");
+        }
+        self.has_retried.store(true, Ordering::Relaxed);
+        tokio::time::sleep(RETRY_PAUSE).await;
+        true
     }
 }
 

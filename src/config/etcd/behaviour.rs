@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use super::Table;
 use super::flags::{Flag, Flags};
-use super::table::Table;
-use crate::config::error::ConfigError;
 use crate::config::values::{ConsoleOrigins, Span};
-use crate::config::{ETCD_DURATION_MAX, PROGRESS_INTERVAL_MIN, RTT_MAX};
+use crate::config::{ConfigError, ETCD_DURATION_MAX, PROGRESS_INTERVAL_MIN, RTT_MAX};
 use crate::service::{EtcdConfig, TIMEOUT_MAX};
 use crate::types::limits::{REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING};
 

@@ -9,9 +9,9 @@ use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::flags::{Flag, Flags};
-use super::urls::initial_members;
-use crate::config::error::{ConfigError, invalid};
+use super::member::initial_members;
 use crate::config::values::{InitialCluster, InitialMember};
+use crate::config::{ConfigError, invalid};
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::migrate::live::SourceOptions;
 use crate::tls::ClientTls;

@@ -1,13 +1,16 @@
 //! Translates etcd's flags for a member's name, directory, URLs and first start.
 
-use std::net::{IpAddr, ToSocketAddrs as _};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
+use socket2::{Domain, Socket, Type};
+
+use super::Table;
 use super::discovery::Discovery;
 use super::flags::{Flag, Flags};
-use super::table::Table;
-use super::urls::{NEEDS_TCP, dial_address, initial_members, listed_urls, preferred, urls, valid_name};
-use crate::config::error::{ConfigError, invalid};
+use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
+use crate::config::{ConfigError, invalid};
 use crate::types::{HostPort, ListenUrl};
 
 /// Longer than the interval of the probes between members.
@@ -238,4 +241,120 @@ fn may_be_same(one: &str, other: &str) -> bool {
         (Ok(mut one), Ok(other)) => one.any(|address| other.as_slice().contains(&address)),
         _ => true,
     }
+}
+
+/// Each flag with listen URLs, and the flags that advertise them.
+const LISTENERS: [(&str, &[&str]); 4] = [
+    ("listen-client-urls", &["advertise-client-urls"]),
+    ("listen-client-http-urls", &[]),
+    ("listen-metrics-urls", &[]),
+    ("listen-peer-urls", &["initial-advertise-peer-urls", "initial-cluster"]),
+];
+
+/// The ports that were chosen.
+#[derive(Debug, Default)]
+pub(super) struct ChosenPorts {
+    /// Bound, but not listening. On Linux, the node's listener can share such a port, and no other process is given it.
+    reservations: Vec<Socket>,
+    pub(super) has_peer_port: bool,
+}
+
+/// Replaces port 0 in etcd's listen URLs with a free port, and advertises that port.
+pub(super) fn choose_ports(flags: &mut Flags) -> Result<ChosenPorts, ConfigError> {
+    let mut chosen = ChosenPorts::default();
+    let name = flags.get("name").map_or("default", |flag| flag.value.trim()).to_owned();
+    for (listener, advertisers) in LISTENERS {
+        let Some(flag) = flags.get(listener).cloned() else { continue };
+        let mut ports = Vec::new();
+        for _ in flag.value.split(',').filter(|url| has_port_zero(url)) {
+            let (socket, port) =
+                reserve().map_err(|error| flag.error(format!("can't find a free port: {error}; give a port")))?;
+            chosen.reservations.push(socket);
+            ports.push(port);
+        }
+        chosen.has_peer_port |= listener == "listen-peer-urls" && !ports.is_empty();
+        for flag in advertisers.iter().chain([&listener]) {
+            // The URLs of a flag get the ports in their order.
+            let mut ports = ports.iter().cycle();
+            flags.edit_items(flag, |item| {
+                // The ports of the other members stay unknown, so they are refused later.
+                let (member, url) = item.split_once('=').unwrap_or((&name, item));
+                let (start, _) = item.rsplit_once(':').filter(|_| has_port_zero(url) && member.trim() == name)?;
+                Some(format!("{start}:{}", ports.next()?))
+            });
+        }
+    }
+    if !cfg!(target_os = "linux") {
+        chosen.reservations.clear();
+    }
+    Ok(chosen)
+}
+
+/// The name of a Unix socket may end with `:0` too.
+fn has_port_zero(url: &str) -> bool {
+    let url = url.trim().to_ascii_lowercase();
+    url.starts_with("http") && url.trim_end_matches('/').ends_with(":0")
+}
+
+fn reserve() -> io::Result<(Socket, u16)> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)).into())?;
+    let address = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    Ok((socket, address.port()))
+}
+
+pub(super) const NEEDS_TCP: &str =
+    "a member has only Unix sockets, but this one uses TCP; give all members the same scheme";
+
+/// etcd allows any name. A changed name ends with a checksum, so that two members do not become one.
+pub(super) fn valid_name(name: &str) -> String {
+    let valid =
+        |character: char| if character.is_ascii_alphanumeric() || "._".contains(character) { character } else { '-' };
+    let name = name.trim();
+    let shortened = |len| name.chars().map(valid).take(len).collect::<String>();
+    if shortened(NAME_CHARS_MAX) == name {
+        return name.to_owned();
+    }
+    let suffix = format!("-{:08x}", crc32c::crc32c(name.as_bytes()));
+    shortened(NAME_CHARS_MAX - suffix.len()) + &suffix
+}
+
+pub(super) fn urls(flag: &Flag) -> Result<Vec<ListenUrl>, ConfigError> {
+    Ok(flag.parse::<ListenUrls>(&flag.value)?.0)
+}
+
+/// The `host:port` at which a URL is reached. Go connects to this machine if it is given a wildcard address.
+pub(super) fn dial_address(url: &ListenUrl) -> Option<String> {
+    let address = url.host_port()?;
+    Some(if address.is_unspecified() { format!("127.0.0.1:{}", address.port()) } else { address.to_string() })
+}
+
+/// A member advertises one address, so prefer one that other machines can reach.
+pub(super) fn preferred(urls: &[ListenUrl]) -> Option<(String, bool)> {
+    let addresses = urls.iter().filter_map(|url| Some((dial_address(url)?, url.uses_tls())));
+    addresses.min_by_key(|(address, _)| HostPort::names_loopback(address))
+}
+
+/// The names and URLs in `--initial-cluster`. A name is repeated for each URL of its member.
+pub(super) fn listed_urls(list: &Flag) -> Result<Vec<(String, Vec<ListenUrl>)>, ConfigError> {
+    let mut members: Vec<(String, Vec<ListenUrl>)> = Vec::new();
+    for entry in list.value.split(',').filter(|entry| !entry.trim().is_empty()) {
+        let (name, url) = entry.split_once('=').ok_or_else(|| list.error(format!("'{entry}' is not NAME=URL")))?;
+        let name = valid_name(name);
+        let url = list.parse(url)?;
+        match members.iter_mut().find(|member| member.0 == name) {
+            Some(member) => member.1.push(url),
+            None => members.push((name, vec![url])),
+        }
+    }
+    Ok(members)
+}
+
+/// The name and the address of each member in `--initial-cluster`.
+pub(super) fn initial_members(list: &Flag) -> Result<Vec<(String, String)>, ConfigError> {
+    listed_urls(list)?
+        .into_iter()
+        .map(|(name, urls)| Ok((name, preferred(&urls).ok_or_else(|| list.error(NEEDS_TCP))?.0)))
+        .collect()
 }

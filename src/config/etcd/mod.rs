@@ -6,31 +6,25 @@
 mod behaviour;
 mod discovery;
 mod flags;
-mod forced;
 mod member;
-mod ports;
-mod table;
 mod tls;
-mod urls;
-mod yaml;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
-pub(crate) use discovery::{Discovery, Registration};
-pub(crate) use flags::{Arguments, is_only_for_etcd};
+use serde_json::Value;
 
 use self::flags::{Flag, Flags};
-pub(crate) use self::forced::ForcedOptions;
-use self::member::PeerUrls;
-use self::ports::ChosenPorts;
-use self::table::Table;
-use super::error::ConfigError;
+use self::member::{ChosenPorts, PeerUrls};
+use super::ConfigError;
 use super::file::read_text;
 use super::paths::unquote_unless_exists;
 use super::settings::NodeSettings;
 use crate::types::HostPort;
+
+pub(crate) use discovery::{Discovery, Registration};
+pub(crate) use flags::{Arguments, ForcedOptions, is_only_for_etcd};
 
 /// etcd's configuration in Quorate's terms.
 #[derive(Debug)]
@@ -65,7 +59,7 @@ impl Translation {
         flags.add_variables(variables)?;
         // As in etcd, a file replaces all flags and variables.
         if let Some(file) = flags.take("config-file") {
-            let of_file = yaml::read(Path::new(&file.value), &mut warnings)?;
+            let of_file = flags::read_yaml(Path::new(&file.value), &mut warnings)?;
             own_lines.extend(of_file.own_lines);
             own_file = own_file.or(of_file.own_file);
             let replaced = std::mem::replace(&mut flags, of_file.flags);
@@ -74,7 +68,7 @@ impl Translation {
         refuse_unsupported(&mut flags)?;
         let forced = forced.if_forced(flags.take_switch("force-new-cluster")?.is_some(), &mut warnings)?;
         let mut table = Table::default();
-        let ports = ports::choose(&mut flags)?;
+        let ports = member::choose_ports(&mut flags)?;
         let peers_use_socket_files = member::name_peer_sockets(&mut flags)?;
         let peer_urls = PeerUrls::new(&flags)?;
         let member = member::translate(&mut flags, &mut table)?;
@@ -184,6 +178,35 @@ fn refuse_unsupported(flags: &mut Flags) -> Result<(), ConfigError> {
         return Err(flag.error("not supported, and ignoring it would admit other hosts; use TLS, and remove it"));
     }
     Ok(())
+}
+
+/// Strings, numbers and booleans, which JSON and TOML spell alike.
+///
+/// The translated settings, by their keys in Quorate's configuration file.
+#[derive(Debug, Default)]
+struct Table(BTreeMap<&'static str, Value>);
+
+impl Table {
+    fn set(&mut self, key: &'static str, value: impl Into<Value>) {
+        self.0.insert(key, value.into());
+    }
+
+    /// Sets a key to the value of a flag, if that was given. An error names the flag.
+    fn copy(&mut self, key: &'static str, flag: Option<Flag>) -> Result<(), ConfigError> {
+        let Some(flag) = flag else { return Ok(()) };
+        let value = Value::from(flag.value.as_str());
+        if let Err(ConfigError::Syntax { why, .. }) =
+            NodeSettings::from_toml(&format!("{key} = {value}"), Path::new(""))
+        {
+            return Err(flag.error(why));
+        }
+        self.set(key, value);
+        Ok(())
+    }
+
+    fn to_toml(&self) -> String {
+        self.0.iter().map(|(key, value)| format!("{key} = {value}\n")).collect()
+    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Translates etcd's TLS flags. As in etcd, those of a port without a TLS URL have no effect.
 
+use super::Table;
 use super::flags::Flags;
 use super::member::Member;
-use super::table::Table;
-use crate::config::error::{ConfigError, invalid};
+use crate::config::{ConfigError, invalid};
 
 pub(super) fn translate(member: &Member, flags: &mut Flags, table: &mut Table) -> Result<(), ConfigError> {
     if member.has_client_tls {

@@ -3,7 +3,7 @@
 //! etcd ignores those flags once it has data, so they may be stale. The result is the source of members for the node's
 //! own plan (`node::startup`).
 
-use super::survey::{Data, Facts};
+use super::data::{Data, Facts};
 use crate::config::{Addresses, HostPort, InvalidValue, NodeSettings};
 
 /// What etcd's flags and variables say, besides the settings that they translate to.

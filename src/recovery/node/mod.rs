@@ -2,8 +2,6 @@
 
 pub(super) mod check;
 pub(super) mod nodes;
-pub(super) mod plan;
 pub(super) mod procedure;
 pub(super) mod rejoin;
 pub(super) mod site;
-pub(super) mod unrecovered;

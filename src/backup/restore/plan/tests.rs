@@ -211,3 +211,48 @@ async fn a_point_whose_log_does_not_fit_moves_toward_its_snapshot() {
     let within = |bytes| plan_within(&catalogue, to_index(60), |plan| plan.plain_bytes() <= bytes).unwrap().index;
     assert_eq!([3_600, 2_800, 2_000, 0].map(within), [60..=60, 45..=45, 30..=30, 30..=30]);
 }
+
+fn at(index: u64) -> ManifestPosition {
+    ManifestPosition { term: 1, leader: 1, index }
+}
+
+/// A segment with the entries after `previous`, or else a snapshot.
+fn object(previous: Option<u64>, last: u64, bytes: u64) -> Object {
+    Object {
+        name: format!("{previous:?}-{last}"),
+        kind: if previous.is_some() { Kind::Log } else { Kind::Full },
+        bytes,
+        sha256: Sha([0; 32]),
+        plain_bytes: bytes,
+        previous: previous.map(at),
+        last: at(last),
+        state: None,
+        times: None,
+    }
+}
+
+/// Whether the plan uses a snapshot, and its range, for local data that is right up to `local`.
+fn catch_up(objects: &[Object], committed: u64, local: u64) -> Option<(bool, u64, u64)> {
+    let catalogue = Catalogue::of(ClusterId::new(1), objects.to_vec());
+    let plan = CatchUpPlan::new(&catalogue, [at(committed).into()], |entry| entry.index.get() <= local)?;
+    Some((plan.full.is_some(), plan.after.index.get(), plan.end.index.get()))
+}
+
+#[test]
+fn a_catch_up_reaches_the_archives_end_with_the_smallest_download() {
+    let objects = [object(Some(10), 20, 900), object(Some(20), 30, 1), object(Some(30), 40, 1), object(None, 30, 100)];
+    assert_eq!(catch_up(&objects, 5, 45), None);
+    assert_eq!(catch_up(&objects, 5, 40), None);
+    assert_eq!(catch_up(&objects, 5, 25), Some((false, 20, 40)));
+    assert_eq!(catch_up(&objects, 23, 25), Some((false, 23, 40)));
+    assert_eq!(catch_up(&objects, 28, 25), Some((false, 20, 40)), "the committed entry is in a lost end");
+    assert_eq!(catch_up(&objects, 12, 15), Some((true, 30, 40)), "the snapshot is smaller than the log");
+    assert_eq!(catch_up(&objects, 5, 8), Some((true, 30, 40)), "the log does not reach back");
+}
+
+#[test]
+fn local_data_bridges_a_gap_in_the_archive() {
+    let objects = [object(None, 10, 1), object(Some(20), 30, 1)];
+    assert_eq!(catch_up(&objects, 15, 22), Some((false, 20, 30)));
+    assert_eq!(catch_up(&objects, 15, 19), None);
+}

@@ -2,16 +2,15 @@
 //!
 //! The nodes plan and guard each batch. The preview pins the revisions, so the batches write only what it has shown.
 
-mod advice;
-mod totals;
+use std::collections::BTreeMap;
 
-pub(crate) use self::advice::pinned_options;
-use self::advice::{note_no_difference, too_old};
-pub(crate) use self::totals::{Totals, WRITING_ACTIONS};
 use super::error::Error;
 use super::observer::Observer;
-use super::scope::{Scope, warn_of_leased, warn_of_split_transaction};
+use super::scope::{KeySample, LIVE_LEASES_SKIPPED, Scope, warn_of_leased, warn_of_split_transaction};
 use crate::client::{self, ChangesQuery, Client, UndoQuery};
+use crate::types::WallTime;
+use crate::types::escape::readable;
+use crate::types::units::rfc3339;
 use crate::wire::{Code, UndoItem, UndoReply};
 
 /// How often a batch with an unknown outcome is repeated.
@@ -214,4 +213,157 @@ async fn write_all(
     // The node's message is about one batch, and earlier batches stay written.
     let error = Error { kind, message: message.replace("nothing was changed", "this batch was not written") };
     Err(error.with(&format!("{} of {planned} keys are confirmed as written", totals.writes())))
+}
+
+/// The options that select the same preview again.
+pub(crate) fn pinned_options(query: &UndoQuery) -> String {
+    let preview = query.preview_revision.unwrap_or_default();
+    let leases = match query.live_leases {
+        "reattach" => " --reattach",
+        "write" => " --include-leased",
+        _ => "",
+    };
+    let is_revert = query.through_revision.is_some() && !query.only_deleted;
+    let strictness = match (is_revert, query.all_or_nothing) {
+        (true, false) => " --partial",
+        (false, true) => " --all-or-nothing",
+        _ => "",
+    };
+    format!("{} --preview-revision {preview}{leases}{strictness}", scope_options(query))
+}
+
+/// The options that select the same changes, for `undo` and for `restore`.
+fn scope_options(query: &UndoQuery) -> String {
+    let moment = match (query.to_revision, query.through_revision) {
+        (Some(target), Some(last)) if target + 1 == last => format!("--change {last}"),
+        (Some(target), Some(last)) => format!("--change {}..{last}", target + 1),
+        (Some(target), None) => format!("--to-revision {target}"),
+        (None, _) => format!("--to-time {}", rfc3339(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
+    };
+    if query.only_deleted { moment + " --only-deleted" } else { moment }
+}
+
+fn too_old(query: &UndoQuery) -> Error {
+    let moment = match query.to_revision {
+        Some(revision) => format!("revision {revision}"),
+        None => format!("time {}", rfc3339(WallTime::new(query.to_unix_ms.unwrap_or(0)))),
+    };
+    let command = format!("quorate restore --from ARCHIVE {} --prefix PREFIX --into URL", scope_options(query));
+    let advice = if query.only_deleted || query.through_revision.is_some() {
+        format!("'{command}'")
+    } else {
+        let leases = if query.live_leases == "write" { " --include-leased" } else { "" };
+        format!(
+            "'{command} --replace{leases}'. That replaces the keys that begin with PREFIX, and overwrites later changes"
+        )
+    };
+    Error::refused(format!(
+        "the history does not reach back to {moment}; 'quorate changes' lists the revisions that it has. For an older \
+         moment, use {advice}"
+    ))
+}
+
+fn note_no_difference(query: &UndoQuery, observer: &dyn Observer) {
+    let kind = query.keys.0;
+    let name = readable(&query.keys.1);
+    let revision = query.to_revision.unwrap_or(0);
+    let advice = match kind {
+        "key" => "; for the keys under a prefix, give --prefix",
+        _ if name.ends_with('*') => "; a prefix is not a pattern, so leave out the '*'",
+        _ => "",
+    };
+    let reason = match (query.through_revision, query.only_deleted) {
+        (Some(_), true) => "has no delete in this change".to_owned(),
+        (Some(_), false) => "is the same before and after this change".to_owned(),
+        (None, true) => format!("lacks nothing that it had at revision {revision}"),
+        (None, false) => format!("is the same as at revision {revision}"),
+    };
+    observer.note(&format!("nothing to put back: the {kind} '{name}' {reason}{advice}"));
+}
+
+/// The actions of the API that write a key.
+pub(crate) const WRITING_ACTIONS: [&str; 3] = ["create", "change", "delete"];
+
+/// The sum of the pages so far.
+#[derive(Default)]
+pub(crate) struct Totals {
+    actions: BTreeMap<String, KeySample>,
+    /// The written keys that are on live leases.
+    leased: KeySample,
+    has_conflicts: bool,
+    is_single_transaction: bool,
+    is_approximate: bool,
+    pub(crate) revision: u64,
+}
+
+impl Totals {
+    /// Adds a page, and returns its cursor.
+    fn add(&mut self, page: UndoReply) -> Option<String> {
+        for (action, count) in page.counts {
+            self.actions.entry(action).or_default().count += count;
+        }
+        for UndoItem { action, key } in page.items {
+            self.actions.entry(action).or_default().name(&key);
+        }
+        self.leased.count += page.leased_count;
+        for item in &page.leased_items {
+            self.leased.name(&item.key);
+        }
+        self.has_conflicts |= page.conflict_count > 0;
+        self.is_single_transaction = page.single_transaction;
+        self.revision = page.revision;
+        self.is_approximate |= page.approximate;
+        page.next_cursor
+    }
+
+    pub(crate) fn count(&self, action: &str) -> u64 {
+        self.actions.get(action).map_or(0, |keys| keys.count)
+    }
+
+    pub(crate) fn writes(&self) -> u64 {
+        WRITING_ACTIONS.iter().map(|action| self.count(action)).sum()
+    }
+
+    /// The keys that are left out because of their lease or a mirror.
+    fn skipped(&self) -> u64 {
+        self.count("lease_ended") + self.count("mirrored")
+    }
+
+    /// The first keys of an action; `None` if it has none.
+    pub(crate) fn names(&self, action: &str) -> Option<String> {
+        self.actions.get(action)?.names()
+    }
+
+    /// The first keys that prevent an all-or-nothing undo.
+    fn conflicts(&self) -> Option<String> {
+        let reasons =
+            ["conflict", "changed_later", "already_restored", "live_lease", "detached", "lease_ended", "mirrored"];
+        let keys = reasons.into_iter().find_map(|action| self.names(action));
+        keys.filter(|_| self.has_conflicts)
+    }
+
+    /// The existing keys that are written.
+    fn overwrites(&self) -> u64 {
+        self.count("change") + self.count("delete")
+    }
+
+    /// Rejects a preview that must not be written.
+    fn check(&self, scope: Scope, observer: &dyn Observer) -> Result<(), Error> {
+        scope.warn_of_range(self.overwrites(), observer);
+        scope.check(self.conflicts(), self.is_single_transaction || self.writes() == 0)
+    }
+
+    fn note_skipped(&self, observer: &dyn Observer) {
+        for (action, reason) in [
+            ("lock_claim", "lock and election claims are skipped"),
+            ("mirrored", "mirrored keys are skipped; undo them in the source cluster"),
+            ("lease_ended", "keys whose lease has ended are skipped; give --lease-ttl to restore them"),
+            ("changed_later", "keys that were changed again can't be reverted"),
+            ("recreated", "keys that were created again are skipped"),
+            ("live_lease", LIVE_LEASES_SKIPPED),
+            ("detached", "former keys of live leases are skipped; give --reattach to restore them"),
+        ] {
+            self.names(action).iter().for_each(|keys| observer.note(&format!("{reason}: {keys}")));
+        }
+    }
 }

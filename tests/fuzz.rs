@@ -112,7 +112,7 @@ fn fuzzed_addresses_names_and_declarations_are_read_or_refused() {
             | text.parse::<Sink>().is_ok()
             | text.parse::<Schedule>().is_ok()
             | text.parse::<config::HistoryRetention>().is_ok()
-            | text.parse::<config::BaseUrl>().is_ok()
+            | text.parse::<quorate::types::BaseUrl>().is_ok()
             | layout.log_range(&text).is_some()
             | layout.manifest_seq(&text).is_some()
             | (config::DECLARE.read)(&text, &[]).is_ok()

@@ -7,12 +7,12 @@
 use std::path::Path;
 
 use super::settings::NodeSettings;
-use super::values::{BaseUrl, HostPort, InvalidValue, ListenUrls, Name};
+use super::values::ListenUrls;
 use super::{CLIENT_PORT_DEFAULT, ConfigError, PEER_PORT_DEFAULT, invalid};
 use crate::host::data_files::IDENTITY;
 use crate::node::{AdvertisedAddress, AdvertisedLocation, requested_join};
 use crate::tls::TlsSettings;
-use crate::types::ListenUrl;
+use crate::types::{BaseUrl, HostPort, InvalidValue, ListenUrl, Name};
 
 /// A node's advertised addresses, and its role when it joins.
 pub(super) struct Advertised {

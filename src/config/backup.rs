@@ -15,7 +15,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::declared::{self, DECLARE};
 use super::settings::NodeSettings;
-use super::values::{Name, Rate, Size, Span};
+use super::values::{Rate, Size, Span};
 use super::{ConfigError, invalid, paths};
 use crate::backup::format::seal::Recipients;
 use crate::backup::maintain::maintenance::MaintenanceSettings;
@@ -27,6 +27,7 @@ use crate::backup::store::address::normal;
 use crate::backup::store::credentials::Credentials;
 use crate::backup::store::target::{self, Options, StoreProvider};
 use crate::node::{ArchiveConfig, DeclarationParser, OffsiteRule};
+use crate::types::Name;
 
 /// The default schedule for full snapshots.
 const FULL_DEFAULT: &str = "0 3 * * *";

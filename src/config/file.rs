@@ -13,7 +13,7 @@ use crate::types::units::Quantity;
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The text of a configuration file, in any common encoding.
-pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
+pub(crate) fn read_text(path: &Path) -> Result<String, ConfigError> {
     let unreadable = |why: String| ConfigError::File { path: path.to_owned(), why };
     let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
     if size > FILE_BYTES_MAX {
@@ -31,11 +31,6 @@ pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
 }
 
 impl NodeSettings {
-    /// The text that [`Self::from_file`] would parse.
-    pub(crate) fn text_of(path: &Path) -> Result<String, ConfigError> {
-        read_text(path)
-    }
-
     /// Whether a key is a setting of the node that no `[[backup]]` or `[[sync]]` block has.
     pub(crate) fn is_only_top_level(key: &str) -> bool {
         !["name", "backup", "sync"].contains(&key) && Self::DESCRIPTIONS.iter().any(|(known, _)| *known == key)

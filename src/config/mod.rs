@@ -37,20 +37,19 @@ use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, KEY_BYTES_MAX, REQUEST_BYTES_CEILING, TXN_BYTES_MAX,
     TXN_OPERATIONS_CEILING, VALUE_BYTES_MAX,
 };
-use crate::types::{LogIndex, LogPosition, NodeId, Term};
+use crate::types::{BaseUrl, HostPort, InvalidValue, LogIndex, LogPosition, Name, NodeId, Term};
 
-pub(crate) use crate::backup::store::credentials::read as credentials;
 pub(crate) use backup::{BackupBlock, archive_config};
 pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub(crate) use example::example;
-pub(crate) use file::{syntax_hint, without_values};
+pub(crate) use file::{read_text, syntax_hint, without_values};
 pub(crate) use settings::NodeSettings;
 pub use sync::SyncSettings;
 pub(crate) use values::LogLevel;
 pub use values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, INITIAL_MEMBERS_MAX, InitialCluster,
-    InitialMember, InvalidValue, KeyFrom, LogFormat, NAME_CHARS_MAX, Name, Rate, Size, Span, wait,
+    Addresses, AuditRules, ConsoleOrigins, HistoryRetention, INITIAL_MEMBERS_MAX, InitialCluster, InitialMember,
+    KeyFrom, LogFormat, Rate, Size, Span, wait,
 };
 
 /// The default client port.

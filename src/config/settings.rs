@@ -11,11 +11,12 @@ use serde::Deserialize;
 use super::backup::BackupBlock;
 use super::sync::SyncSettings;
 use super::values::{
-    Addresses, AuditRules, BaseUrl, ConsoleOrigins, HistoryRetention, HostPort, InitialCluster, KeyFrom, ListenUrls,
-    LogFormat, LogLevel, Name, Names, Rate, Size, Span,
+    Addresses, AuditRules, ConsoleOrigins, HistoryRetention, InitialCluster, KeyFrom, ListenUrls, LogFormat, LogLevel,
+    Names, Rate, Size, Span,
 };
 use super::{Interval, paths};
 use crate::tls::{PeerIdentity, TlsVersion};
+use crate::types::{BaseUrl, HostPort, Name};
 
 /// Declares the settings struct, and derives the descriptions and the merging from its fields. The `#[arg]` before a
 /// group of fields applies to each of them.

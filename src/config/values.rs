@@ -14,8 +14,7 @@ use crate::encryption::KeySource;
 use crate::node::History;
 use crate::state::Grant;
 use crate::tls::{PeerIdentity, TlsVersion};
-pub use crate::types::{BaseUrl, HostPort, InvalidValue, NAME_CHARS_MAX, Name};
-use crate::types::{ListenUrl, units};
+use crate::types::{BaseUrl, HostPort, InvalidValue, ListenUrl, Name, units};
 
 /// The most members a cluster can be bootstrapped with. A group of more than seven voters only gets slower.
 pub const INITIAL_MEMBERS_MAX: usize = 15;

@@ -10,13 +10,13 @@ use super::observer::Observer;
 use crate::backup::format::seal::Identities;
 use crate::backup::store::address::normal;
 use crate::backup::store::target::{Options, add_default_options};
-use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, ResolvedConfig, archive_config};
+use crate::config::{DECLARE, NodeSettings, ResolvedConfig, archive_config};
 use crate::node::{ArchiveLocation, DeclarationParser};
 use crate::telemetry::Metrics;
 use crate::tls::NodeTls;
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
-use crate::types::Member;
+use crate::types::{BaseUrl, HostPort, Member, Name};
 
 /// How a command calls the old members: at the configured addresses, with the node's certificate.
 pub(crate) struct Peers {

@@ -20,13 +20,13 @@ use super::observer::Observer;
 use super::rules::{Choices, OldData, Purpose};
 use super::safeguards::{Conclusion, Safeguards, Surroundings};
 use super::warnings::{warn_of_clock, warn_of_doubtful_writes};
-use crate::config::{BaseUrl, DECLARE, HostPort, Name, NodeSettings, archive_config};
+use crate::config::{DECLARE, NodeSettings, archive_config};
 use crate::node::{
     self, ArchiveConfig, ArchiveLocation, ConfiguredArchives, DeclarationParser, NewCluster, RecoverError,
     RecoverOptions, RecoverySource, Survivor,
 };
 use crate::raft::{FormerMembers, LogConfig, SalvageReport, WitnessLocation, disputed_entry};
-use crate::types::{ClusterId, LogPosition, Member};
+use crate::types::{BaseUrl, ClusterId, HostPort, LogPosition, Member, Name};
 
 /// How far a recovery goes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

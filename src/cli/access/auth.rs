@@ -16,14 +16,14 @@ use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::prompt::password;
 use crate::client::Error;
-use crate::config::{InvalidValue, Name, Span, wait};
+use crate::config::{Span, wait};
 use crate::process::etcd::data::node_directory;
 use crate::process::signals::signal;
 use crate::recovery::admin_token::{AdminToken, RunningMember};
 use crate::service::NewToken;
 use crate::state::Grant;
 use crate::types::units::rfc3339_seconds;
-use crate::types::{UserName, WallTime};
+use crate::types::{InvalidValue, Name, UserName, WallTime};
 use crate::wire::{
     NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RolePatch, RoleRights, Selector,
     SetUserRequest, SignInRequest, UserPatch,

@@ -15,8 +15,8 @@ use tempfile::NamedTempFile;
 
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
-use crate::config::{InvalidValue, Name};
 use crate::tls::{CertificateAuthority, IssuedCertificate};
+use crate::types::{InvalidValue, Name};
 
 /// How long the CA is valid, in days: about the lifetime of the machines that trust it.
 pub(in crate::cli) const CA_DAYS: u32 = 3_650;

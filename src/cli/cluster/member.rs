@@ -7,8 +7,7 @@ use crate::cli::failure::note;
 use crate::cli::output::{Format, known};
 use crate::cli::support::connect::Global;
 use crate::client::MemberOptions;
-use crate::config::{BaseUrl, HostPort, Name};
-use crate::types::NodeId;
+use crate::types::{BaseUrl, HostPort, Name, NodeId};
 use crate::wire::{
     AddMemberRequest, AddWitnessRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange,
     QuorumReport, UpdateMemberRequest, ViewSource,

@@ -21,13 +21,12 @@ use crate::cli::support::fields::{Field, object};
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt;
 use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
-use crate::config::{BaseUrl, HostPort, Name};
 use crate::process::etcd::data::node_directory;
 use crate::process::etcd::restore::Frontend;
 use crate::recovery::configured::Peers;
 use crate::recovery::directory::{Inspection, Intent, Opened, Outcome, Request, Source};
 use crate::recovery::{self, ArchiveAccess, Observer, OldWitness, Purpose};
-use crate::types::ClusterId;
+use crate::types::{BaseUrl, ClusterId, HostPort, Name};
 
 pub(in crate::cli) use self::report::{result, salvage_fields};
 

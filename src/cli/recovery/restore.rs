@@ -19,8 +19,7 @@ use crate::backup::restore::plan::{self, Plan, PointInfo, RestorePoint};
 use crate::backup::restore::point_in_time::ClockAnomaly;
 use crate::backup::store::repository::Repository;
 use crate::cli::Failure;
-use crate::cli::output::Format;
-use crate::cli::output::print_text;
+use crate::cli::output::{Format, print_text};
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::{EncryptionArg, encryption_notice};
 use crate::cli::support::environment::{self, Variables};
@@ -29,7 +28,6 @@ use crate::cli::support::interrupt::interruptible;
 use crate::cli::support::progress::Console;
 use crate::cli::support::prompt::{ask, require_terminal};
 use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs, with_configured_store};
-use crate::config::{BaseUrl, HostPort, Name};
 use crate::node::NewCluster;
 use crate::raft::RevisionBump;
 use crate::recovery::configured::{self, Peers};
@@ -39,7 +37,7 @@ use crate::recovery::restore::{self, Destination, NewNode, Outcome};
 use crate::recovery::warnings::failed_check;
 use crate::recovery::{self, AccessPlan, Purpose, catalogues};
 use crate::types::units::{format_duration, rfc3339};
-use crate::types::{Revision, WallTime};
+use crate::types::{BaseUrl, HostPort, Name, Revision, WallTime};
 
 /// Whether to preview or perform the restore.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

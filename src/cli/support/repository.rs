@@ -10,9 +10,9 @@ use super::progress::Console;
 use crate::backup::format::seal::Identities;
 use crate::backup::restore::plan::RestorePoint;
 use crate::backup::store::repository::Repository;
-use crate::backup::store::target;
+use crate::backup::store::{credentials, target};
 use crate::cli::Failure;
-use crate::config::{StoreOptions, credentials, secret_file};
+use crate::config::{StoreOptions, secret_file};
 use crate::recovery::{configured, replay};
 use crate::types::units::parse_time;
 use crate::types::{LogIndex, Revision, WallTime};
@@ -86,7 +86,7 @@ impl StoreArgs {
         let mut options: BTreeMap<_, _> = given.collect();
         if let Some(path) = &self.credentials_file {
             secret_file::require("--credentials-file", Some(path))?;
-            options.extend(credentials(path).map_err(Failure::usage)?);
+            options.extend(credentials::read(path).map_err(Failure::usage)?);
         }
         for option in &self.store_option {
             let (key, value) = option

@@ -9,15 +9,13 @@ use serde_json::json;
 
 use super::import::{SourceArgs, is_url};
 use crate::cli::failure::note;
-use crate::cli::output::Format;
-use crate::cli::output::print_text;
+use crate::cli::output::{Format, print_text};
 use crate::cli::recovery::recover;
 use crate::cli::support::connect::Global;
 use crate::cli::support::encryption_key::EncryptionArg;
 use crate::cli::support::fields;
 use crate::cli::support::progress::Console;
 use crate::cli::{Failure, terminal};
-use crate::config::{BaseUrl, HostPort, Name};
 use crate::migrate::Error;
 use crate::migrate::cluster::{
     EtcdDirectory, LiveMigration, Migrated, Migration, MigrationEvent, SnapshotInput, StoppedMember,
@@ -28,7 +26,7 @@ use crate::process::etcd::data;
 use crate::process::signals::Signals;
 use crate::recovery::configured::first_member;
 use crate::recovery::files::scratch::{Scratch, scratch};
-use crate::types::Member;
+use crate::types::{BaseUrl, HostPort, Member, Name};
 
 /// Migrate from etcd to a new cluster, keeping revisions, leases, users and roles
 ///

@@ -15,9 +15,9 @@ use crate::cli::output::Format;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{size, time};
 use crate::client::{Client, ListOptions, SyncAction};
-use crate::config::{BaseUrl, Name, Size, Span};
+use crate::config::{Size, Span};
 use crate::migrate::import::keep_differing;
-use crate::types::{KeyRange, Sink, WallTime};
+use crate::types::{BaseUrl, KeyRange, Name, Sink, WallTime};
 use crate::wire::{SaslMechanism, SyncDeclaration, SyncInfo, SyncPart, SyncState, SyncsReply};
 
 /// How often a command that waits for a sync polls its status.

@@ -9,9 +9,9 @@ use socket2::{Domain, Socket, Type};
 use super::Table;
 use super::discovery::Discovery;
 use super::flags::{Flag, Flags};
-use crate::config::values::{ListenUrls, NAME_CHARS_MAX};
+use crate::config::values::ListenUrls;
 use crate::config::{ConfigError, invalid};
-use crate::types::{HostPort, ListenUrl};
+use crate::types::{HostPort, ListenUrl, NAME_CHARS_MAX};
 
 /// Longer than the interval of the probes between members.
 const BOOTSTRAP_DELAY: &str = "2500ms";

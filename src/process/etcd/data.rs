@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::config::{InvalidValue, Name};
 use crate::host::data_files::{ETCD_ORIGIN, IDENTITY, MEMBERS};
 use crate::migrate::cluster::EtcdDirectory;
 use crate::node::{EtcdOrigin, requested_join};
 use crate::recovery::Error;
 use crate::types::escape::quoted;
+use crate::types::{InvalidValue, Name};
 
 /// For `serve`: refuses etcd's directory, and migrated data that etcd has outdated.
 pub(crate) fn refuse_etcd_directory(data_dir: &Path) -> Result<(), Error> {

@@ -4,7 +4,8 @@
 //! own plan (`node::startup`).
 
 use super::data::{Data, Facts};
-use crate::config::{Addresses, HostPort, InvalidValue, NodeSettings};
+use crate::config::{Addresses, NodeSettings};
+use crate::types::{HostPort, InvalidValue};
 
 /// What etcd's flags and variables say, besides the settings that they translate to.
 #[derive(Debug, Clone, Default)]

@@ -11,8 +11,8 @@ use super::document::Document;
 use super::files::{self, CA, CA_KEY, COMMON, CONFIG, OPERATOR, usage};
 use super::node::{self, Node};
 use crate::cli::Failure;
-use crate::config::Name;
 use crate::tls::CertificateAuthority;
+use crate::types::Name;
 
 /// Begins the comment in a node's configuration after which `init` rewrites everything.
 pub(super) const MARKER: &str = "# 'quorate init' rewrites the rest";

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::cluster::{Cluster, Member};
-use super::cluster::{KeyKind, Link, State};
+use super::cluster::{Cluster, KeyKind, Link, Member, State};
 use super::document::Document;
 use super::files::{self, CA, CA_KEY, CREDENTIALS, NewFolders, OPERATOR, SYNC_FILES, usage};
 use super::folders::{self, Changes, Renewal};
@@ -17,9 +16,10 @@ use super::stores::{self, Witness};
 use crate::backup::format::seal::Identities;
 use crate::cli::access::tls::CA_DAYS;
 use crate::cli::{Failure, context};
-use crate::config::{Name, Span};
+use crate::config::Span;
 use crate::service::NewToken;
 use crate::tls::CertificateAuthority;
+use crate::types::Name;
 
 /// The settings for the paths of `install.sh`.
 const INSTALLED_PATHS: &str = r#"data_dir = "/var/lib/quorate"

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 use crate::cli::Failure;
-use crate::config::{ConfigError, NodeSettings};
+use crate::config::{ConfigError, NodeSettings, read_text};
 
 /// A setting, a table header, a comment or an empty line.
 #[derive(Clone)]
@@ -39,7 +39,7 @@ pub(super) struct Document {
 impl Document {
     /// Reads a file in any common encoding, and checks the name and the type of each setting.
     pub(super) fn read(path: &Path) -> Result<Self, Failure> {
-        let text = NodeSettings::text_of(path)?;
+        let text = read_text(path)?;
         if text.parse::<Table>().is_err() {
             NodeSettings::from_toml(&text, path)?;
         }

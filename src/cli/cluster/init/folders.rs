@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use serde_json::json;
 use toml::Table;
 
-use super::cluster::KeyKind;
-use super::cluster::{Cluster, MARKER, Member, ORIGINS};
+use super::cluster::{Cluster, KeyKind, MARKER, Member, ORIGINS};
 use super::files::{self, CA, CERTIFICATE, CONFIG, DATA_KEY, KEY, NewFolders, SYNC_FILES, usage};
 use super::stores;
 use crate::cli::Failure;
 use crate::cli::access::tls::CERTIFICATE_DAYS;
-use crate::config::{Name, NodeSettings, ResolvedConfig};
+use crate::config::{NodeSettings, ResolvedConfig};
 use crate::encryption::MasterKeys;
 use crate::tls::{self, PeerIdentity};
+use crate::types::Name;
 
 const VERSION: &str = "version";
 

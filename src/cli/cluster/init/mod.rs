@@ -33,7 +33,8 @@ use self::stores::Witness;
 use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::cli::{Failure, client_command, context};
-use crate::config::{Name, Span};
+use crate::config::Span;
+use crate::types::Name;
 use cluster::KeyKind;
 
 /// The options that change an existing cluster's folders, and can be combined.

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use crate::cli::Failure;
-use crate::config::{HostPort, InvalidValue, Name, NodeSettings};
+use crate::config::NodeSettings;
+use crate::types::{HostPort, InvalidValue, Name};
 
 /// A member's name, advertised addresses and zone.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
 
-use super::cluster::Cluster;
-use super::cluster::KeyKind;
+use super::cluster::{Cluster, KeyKind};
 use super::create::NewCluster;
 use super::files::{self, CA, CERTIFICATE, CONFIG, DATA_KEY, KEY};
 use super::folders::{self, Changes, Renewal};
@@ -16,9 +15,10 @@ use super::rotation;
 use super::steps::Steps;
 use super::stores::Witness;
 use crate::cli::Failure;
-use crate::config::{Name, NodeSettings, Span, archive_config};
+use crate::config::{NodeSettings, Span, archive_config};
 use crate::encryption::{Keyring, MasterKeys};
 use crate::tls::{self, ClientTls, NodeTls, TlsFiles};
+use crate::types::Name;
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()

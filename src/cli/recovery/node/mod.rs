@@ -13,12 +13,12 @@ use crate::cli::support::connect::Global;
 use crate::cli::support::environment::{self, Variables};
 use crate::cli::support::progress::Console;
 use crate::cli::{Failure, client_command};
-use crate::config::HostPort;
 use crate::host::data_files::IDENTITY;
 use crate::node::Successor;
 use crate::process::etcd::data::node_directory;
 use crate::process::machine::Machine;
 use crate::recovery::{self, Rejoined, Unrecovered};
+use crate::types::HostPort;
 use crate::types::escape::quoted;
 use report::Report;
 

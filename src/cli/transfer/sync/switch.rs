@@ -9,8 +9,8 @@ use crate::cli::failure::note;
 use crate::cli::support::connect::Global;
 use crate::client::{self, Client, Error, SyncAction};
 use crate::clock;
-use crate::config::Name;
 use crate::node::StandbyWarning;
+use crate::types::Name;
 use crate::wire::{StandbyReply, SyncInfo, SyncState};
 
 /// How long the command waits, apart from the comparison of all keys. The switchover continues without it.

@@ -27,7 +27,7 @@ pub(crate) async fn examine<E: From<Error>>(
     let relayed = relayed_alarms(client, &cluster, &reports).await;
     let mut diagnosis = checks::assemble(&cluster, reports, backups.as_ref().map(|reply| &reply.value), &relayed);
     if is_admin {
-        Box::pin(standby::check(client, &mut diagnosis)).await;
+        Box::pin(standby::check_mirrors(client, &mut diagnosis)).await;
     }
     Ok(diagnosis)
 }

@@ -7,7 +7,7 @@ use crate::client::Client;
 use crate::node::StandbyWarning;
 
 /// Adds the mirrors and their warnings. Needs the admin permission.
-pub(super) async fn check(client: &Client, diagnosis: &mut Diagnosis) {
+pub(super) async fn check_mirrors(client: &Client, diagnosis: &mut Diagnosis) {
     let unchecked = |text: String| Warning::new(StandbyWarning::UNCHECKED, text);
     let syncs = match client.syncs().await {
         Ok(reply) => reply.value.syncs,

@@ -109,7 +109,7 @@ async fn run_sync(context: Context, name: String, updates: latest_value::Receive
     if is_feed {
         keys.await;
     } else {
-        join(keys, Box::pin(user_task::run(context, name, copier))).await;
+        join(keys, Box::pin(user_task::keep_users_current(context, name, copier))).await;
     }
 }
 

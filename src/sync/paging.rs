@@ -12,9 +12,9 @@ use crate::types::KeyRange;
 use crate::wire::{Code, Listing};
 
 /// The timeout for a page, which can have 24 MiB of JSON. An attempt on one source member gets half of it.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for a page after a failure.
-const SLOW_TIMEOUT: Duration = Duration::from_mins(2);
+const SLOW_PAGE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Each failure after the first divides the page size by this.
 const SHRINK_DIVISOR: u32 = 8;
@@ -29,7 +29,7 @@ pub(super) struct Pager {
 
 impl Pager {
     fn adapt(&self, mut options: ListOptions) -> ListOptions {
-        options.read.timeout = Some(if self.failures == 0 { TIMEOUT } else { SLOW_TIMEOUT });
+        options.read.timeout = Some(if self.failures == 0 { PAGE_TIMEOUT } else { SLOW_PAGE_TIMEOUT });
         let divisor = SHRINK_DIVISOR.pow(self.failures.saturating_sub(1));
         ListOptions { page_records: options.page_records.map(|keys| keys.div_ceil(divisor)), ..options }
     }
@@ -46,7 +46,7 @@ impl Pager {
         let asked = clock::now();
         match source.list_page(range, cursor, self.adapt(options)).await {
             Ok(page) => {
-                let grows = may_grow && asked.elapsed() < TIMEOUT / SHRINK_DIVISOR;
+                let grows = may_grow && asked.elapsed() < PAGE_TIMEOUT / SHRINK_DIVISOR;
                 self.failures = self.failures.saturating_sub(grows.into());
                 Ok(page.value)
             }

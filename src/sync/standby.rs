@@ -33,7 +33,7 @@ pub(super) async fn check(node: Node, files: SyncFiles, name: String, deadline: 
     let Some(mirror) = node.mirrors().get(&name).cloned() else { return Vec::new() };
     let declaration = declaration_of(&mirror);
     let users = Box::pin(check_users(&node, &files, &name, &mirror, deadline));
-    let certificates = Box::pin(certificates::check(node.client_urls(), &files, &declaration));
+    let certificates = Box::pin(certificates::check_certificates(node.client_urls(), &files, &declaration));
     let (mut warnings, problem) = tokio::join!(users, timeout_at(deadline, certificates));
     match problem.unwrap_or_else(|_| Err("a connection did not respond in time".to_owned())) {
         Ok(None) => {}

@@ -22,13 +22,13 @@ const PASS_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Copies users whenever the mirror is set to. Never returns.
-pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCopier>>) {
+pub(super) async fn keep_users_current(context: Context, name: String, copier: Arc<Mutex<UserCopier>>) {
     let node = &context.node;
     let mut source = None;
     let mut reported = None;
     loop {
         let is_copying = node.users().copying_sync() == Some(name.as_str());
-        let passed = if is_copying { Box::pin(pass(&context, &name, &mut source, &copier)).await } else { Ok(()) };
+        let passed = if is_copying { Box::pin(run_pass(&context, &name, &mut source, &copier)).await } else { Ok(()) };
         let problem = match passed {
             Ok(()) | Err(CopyError::Changed) => None,
             Err(CopyError::Failed(why)) => Some(redact_urls(&format!("users are not copied: {why}"))),
@@ -44,7 +44,7 @@ pub(super) async fn run(context: Context, name: String, copier: Arc<Mutex<UserCo
 }
 
 /// `kept` is the connection of the previous pass, if that succeeded, and when it was made.
-async fn pass(
+async fn run_pass(
     context: &Context,
     name: &str,
     kept: &mut Option<(Source, Instant)>,

@@ -23,7 +23,7 @@ struct CertificateKind {
     remedy: &'static str,
 }
 
-const KINDS: [CertificateKind; 2] = [
+const CERTIFICATE_KINDS: [CertificateKind; 2] = [
     CertificateKind {
         name: "certificate",
         expiry: |expiry| expiry.node,
@@ -38,12 +38,15 @@ const KINDS: [CertificateKind; 2] = [
     },
 ];
 
-pub(super) fn warnings(reports: &BTreeMap<u64, MemberReport>, alarms: &mut UnreportedAlarms<'_>) -> Vec<Warning> {
-    KINDS.iter().filter_map(|kind| warning(reports, kind, alarms)).collect()
+pub(super) fn certificate_warnings(
+    reports: &BTreeMap<u64, MemberReport>,
+    alarms: &mut UnreportedAlarms<'_>,
+) -> Vec<Warning> {
+    CERTIFICATE_KINDS.iter().filter_map(|kind| certificate_warning(reports, kind, alarms)).collect()
 }
 
 /// One warning for all members on which this kind of certificate expires soon.
-fn warning(
+fn certificate_warning(
     reports: &BTreeMap<u64, MemberReport>,
     kind: &CertificateKind,
     alarms: &mut UnreportedAlarms<'_>,

@@ -19,7 +19,7 @@ pub(super) fn readers<'a>(
 }
 
 /// The first requirement of local reads that is not met.
-pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+pub(super) fn local_reads_warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
     let reader = readers(cluster, reports).next()?;
     let voters = voters(cluster);
     let lacking = voters.iter().filter(|voter| flag(reports, voter, "read_leases") == Some(false));

@@ -86,9 +86,9 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, relay
     warn_of_voters(&mut warnings, cluster);
     warn_of_timers(&mut warnings, cluster, reports, &timers);
     warn_of_clocks(&mut warnings, &diagnoses, &mut alarms);
-    warnings.extend(upgrade::warning(cluster, reports));
-    warnings.extend(local_reads::warning(cluster, reports));
-    warnings.extend(certificates::warnings(reports, &mut alarms));
+    warnings.extend(upgrade::upgrade_warning(cluster, reports));
+    warnings.extend(local_reads::local_reads_warning(cluster, reports));
+    warnings.extend(certificates::certificate_warnings(reports, &mut alarms));
     warnings.extend(security_warning(reports, &mut alarms));
     warnings.extend(reports.values().filter_map(etcd_warning));
     warnings.extend(alarms.into_warnings());

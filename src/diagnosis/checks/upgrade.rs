@@ -15,7 +15,7 @@ pub(super) fn program(member: &MemberInfo, report: Option<&MemberReport>) -> Opt
 }
 
 /// The warning, if the members are known to run different versions.
-pub(super) fn warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+pub(super) fn upgrade_warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
     let named = |member: &MemberInfo| Some((member.name.clone(), program(member, reports.get(&member.id))?));
     let members: Vec<_> = cluster.members.iter().filter_map(named).collect();
     let versions: BTreeSet<_> = members.iter().map(|(_, program)| &program.version).collect();

@@ -9,7 +9,7 @@ use crate::raft::{ClockError, RaftNode};
 use crate::types::AlarmName;
 use crate::types::units::format_duration;
 
-pub(super) fn causes(raft: &RaftNode) -> Causes {
+pub(super) fn clock_causes(raft: &RaftNode) -> Causes {
     let Some(error) = raft.clocks().own_error() else { return Causes::new() };
     let name = raft.roster().members.remove(&raft.id()).map_or_else(|| raft.id().to_string(), |member| member.name);
     vec![(name, skew_cause(error))]

@@ -186,13 +186,13 @@ impl AlarmChecks {
             let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
             found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
             found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
-            found.extend(stall::causes(&self.raft));
+            found.extend(stall::stall_causes(&self.raft));
             found.extend(quotas.causes(&self.raft));
             found.extend(self.quotas.history_cause(&self.raft));
             found.extend(self.mirrors.alarm_causes());
             found.extend(open_files_low());
-            found.extend(neighbours::causes(&self.context, &self.prober, &self.raft));
-            found.extend(clocks::causes(&self.raft));
+            found.extend(neighbours::neighbour_causes(&self.context, &self.prober, &self.raft));
+            found.extend(clocks::clock_causes(&self.raft));
             found.extend(open_access(&self.context));
             found.extend(self.context.audit.as_ref().and_then(audit_failing));
             board.update(AlarmSource::Node, found);

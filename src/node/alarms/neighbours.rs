@@ -10,7 +10,7 @@ use crate::node::context::Context;
 use crate::raft::RaftNode;
 use crate::types::{AlarmName, ClusterId};
 
-pub(super) fn causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
+pub(super) fn neighbour_causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
     let causes = other_cluster(context, raft).into_iter().chain(security_differs(context, prober, raft));
     causes.map(|cause| ("members".to_owned(), cause)).collect()
 }

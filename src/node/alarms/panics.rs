@@ -9,7 +9,7 @@ use crate::host::tasks::Supervisor;
 use crate::types::AlarmName;
 
 /// How long the alarm stays after a task's last panic.
-const KEPT: Duration = Duration::from_hours(1);
+const PANIC_KEPT: Duration = Duration::from_hours(1);
 
 /// The number of panics of each task, and when that number last rose.
 #[derive(Default)]
@@ -20,17 +20,17 @@ impl PanicAlarms {
         let before = std::mem::take(&mut self.0);
         supervisor.retain_panics(|task, count| {
             let last = before.get(task).filter(|(seen, _)| *seen == count).map_or_else(clock::now, |(_, at)| *at);
-            let is_recent = last.elapsed() < KEPT;
+            let is_recent = last.elapsed() < PANIC_KEPT;
             if is_recent {
                 self.0.insert(task.to_owned(), (count, last));
             }
             is_recent
         });
-        self.0.iter().map(|(task, (count, _))| (task.clone(), cause(*count))).collect()
+        self.0.iter().map(|(task, (count, _))| (task.clone(), panic_cause(*count))).collect()
     }
 }
 
-fn cause(count: u32) -> Cause {
+fn panic_cause(count: u32) -> Cause {
     let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
     Cause {
         name: AlarmName::TaskPanicked,
@@ -54,9 +54,9 @@ mod tests {
         let mut alarms = PanicAlarms::default();
         for count in [1, 2] {
             assert!(supervisor.must_restart("feed", &stopping, async { panic!("on purpose") }).await);
-            let expected = [("feed".to_owned(), cause(count))];
+            let expected = [("feed".to_owned(), panic_cause(count))];
             assert_eq!(alarms.causes(&supervisor), expected);
-            tokio::time::sleep(KEPT - Duration::from_secs(1)).await;
+            tokio::time::sleep(PANIC_KEPT - Duration::from_secs(1)).await;
             assert_eq!(alarms.causes(&supervisor), expected);
         }
         tokio::time::sleep(Duration::from_secs(1)).await;

@@ -8,12 +8,12 @@ use crate::raft::RaftNode;
 use crate::types::AlarmName;
 
 /// A write that has waited this long raises the alarm.
-const WAIT_MAX: Duration = Duration::from_secs(10);
+const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The subject of each cause is the folder that is written. Call it once per [`INTERVAL`].
-pub(super) fn causes(raft: &RaftNode) -> impl Iterator<Item = (String, Cause)> {
+pub(super) fn stall_causes(raft: &RaftNode) -> impl Iterator<Item = (String, Cause)> {
     let waits = [("log", raft.flush_wait(INTERVAL)), ("state", raft.integrity().state_write_wait(INTERVAL))];
-    waits.into_iter().filter(|(_, waited)| *waited >= WAIT_MAX).map(|(subject, waited)| {
+    waits.into_iter().filter(|(_, waited)| *waited >= DISK_WAIT_MAX).map(|(subject, waited)| {
         let cause = Cause {
             name: AlarmName::DiskStalled,
             since: None,

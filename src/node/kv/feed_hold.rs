@@ -14,7 +14,7 @@ use crate::state::{Applied, Mirror};
 use crate::types::{ClusterId, Revision};
 
 /// A feed without a limit of its own holds up to 1/N of the disk.
-const DISK_PART: u64 = 10;
+const HOLD_DISK_PART: u64 = 10;
 
 /// The part of a feed's declaration that matters here.
 #[derive(Deserialize)]
@@ -38,7 +38,7 @@ impl HoldSpace {
         spares.sort_unstable_by_key(|spare| Reverse(*spare));
         Self {
             // Some file systems report a size of zero.
-            default: disk_bytes.filter(|size| *size > 0).map_or(u64::MAX, |size| size / DISK_PART),
+            default: disk_bytes.filter(|size| *size > 0).map_or(u64::MAX, |size| size / HOLD_DISK_PART),
             spare: spares.get(voters / 2).or(spares.last()).copied().unwrap_or(u64::MAX),
         }
     }

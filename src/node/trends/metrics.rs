@@ -10,7 +10,7 @@ use super::progress::replication_progress;
 use crate::node::context::Context;
 use crate::node::scrape::Scrape;
 
-pub(super) fn write(scrape: &mut Scrape<'_>, trends: &Trends, context: &Context) -> fmt::Result {
+pub(super) fn write_metrics(scrape: &mut Scrape<'_>, trends: &Trends, context: &Context) -> fmt::Result {
     let outlook = trends.outlook.lock().clone();
     let rtt = Some(context.timers.rtt.as_secs_f64());
     for (name, help, value) in [

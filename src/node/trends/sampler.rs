@@ -95,7 +95,7 @@ impl Sampler {
         let trends = self.parts.trends.clone();
         let weak = Arc::downgrade(&context);
         on_scrape(metrics, move |scrape| {
-            weak.upgrade().map_or(Ok(()), |context| super::metrics::write(scrape, &trends, &context))
+            weak.upgrade().map_or(Ok(()), |context| super::metrics::write_metrics(scrape, &trends, &context))
         });
         let inputs = (Arc::new(tokio::sync::Mutex::new(self)), context.tasks.stopping().clone());
         // A sample is not cancelled: its blocking thread must release the state store before the node has stopped.

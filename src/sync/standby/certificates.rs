@@ -26,7 +26,7 @@ enum Connection {
     Failed,
 }
 
-async fn connect(tls: &ClientTls, url: &str) -> Connection {
+async fn try_connection(tls: &ClientTls, url: &str) -> Connection {
     let builder = Client::builder().tls(tls.clone()).endpoints([url]).timeout(CONNECT_TIMEOUT).attempts_max(1);
     let Ok(client) = builder.build() else { return Connection::Failed };
     match Box::pin(client.document("/healthz", |_| Ok(()))).await {
@@ -37,7 +37,7 @@ async fn connect(tls: &ClientTls, url: &str) -> Connection {
 }
 
 async fn verifies_any(tls: &ClientTls, urls: &[String]) -> bool {
-    let connections: Vec<_> = urls.iter().map(|url| connect(tls, url)).collect();
+    let connections: Vec<_> = urls.iter().map(|url| try_connection(tls, url)).collect();
     join_all(connections).await.contains(&Connection::Served)
 }
 
@@ -65,7 +65,7 @@ async fn check_member(trusting: &[ClientTls], unverified: &ClientTls, url: &str)
         return Ok(Some(format!("the source serves TLS, but {url} does not")));
     }
     // Without this, a member that is down would look like one with the wrong certificate.
-    match connect(unverified, url).await {
+    match try_connection(unverified, url).await {
         Connection::Served => {}
         Connection::ClientRejected => {
             return Ok(Some(format!("{url} does not accept a client with the mirror's certificate (--tls-client-ca)")));
@@ -73,7 +73,7 @@ async fn check_member(trusting: &[ClientTls], unverified: &ClientTls, url: &str)
         Connection::Failed => return Err(format!("{url} does not respond")),
     }
     for tls in trusting {
-        if connect(tls, url).await == Connection::Served {
+        if try_connection(tls, url).await == Connection::Served {
             return Ok(None);
         }
     }
@@ -85,7 +85,7 @@ fn is_encrypted(url: &str) -> bool {
 }
 
 /// The problems with the members at `urls`, if there are any. Fails if a member could not be checked.
-pub(super) async fn check(
+pub(super) async fn check_certificates(
     urls: Vec<String>,
     files: &SyncFiles,
     declaration: &SyncDeclaration,
@@ -126,13 +126,14 @@ mod tests {
         let files = SyncFiles(folder.path().to_owned());
         let cacert_file = Some("ca.crt".to_owned());
         let declaration = SyncDeclaration { source: vec![source.clone()], cacert_file, ..SyncDeclaration::default() };
-        assert_eq!(check(vec![source.clone()], &files, &declaration).await, Ok(None));
+        assert_eq!(check_certificates(vec![source.clone()], &files, &declaration).await, Ok(None));
         for (url, expected) in [
             (other, "the CA that verifies the source does not verify"),
             (with_mtls.url(), "does not accept a client"),
             (with_mtls.silent_url(), "the source serves TLS, but"),
         ] {
-            let problem = check(vec![source.clone(), url.clone()], &files, &declaration).await.unwrap().unwrap();
+            let problem =
+                check_certificates(vec![source.clone(), url.clone()], &files, &declaration).await.unwrap().unwrap();
             assert!(problem.contains(expected) && problem.contains(&url), "{problem}");
         }
     }

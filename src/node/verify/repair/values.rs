@@ -104,7 +104,7 @@ impl ValueRepair {
             }
             missing.extend(self.fetch(wanted).await?.filter(|_| is_new));
         }
-        for wanted in local::search(&self, missing).await? {
+        for wanted in local::search_locally(&self, missing).await? {
             if self.values.mark_lost(wanted.owner()) {
                 let key = wanted.key();
                 let revision = wanted.revision();

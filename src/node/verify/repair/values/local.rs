@@ -20,7 +20,7 @@ struct LocalSearch {
 }
 
 /// Repairs the values that it finds, and returns the others. Fails if a source may have been missed.
-pub(super) async fn search(repair: &ValueRepair, values: Vec<WantedValue>) -> io::Result<Vec<WantedValue>> {
+pub(super) async fn search_locally(repair: &ValueRepair, values: Vec<WantedValue>) -> io::Result<Vec<WantedValue>> {
     let mut search = LocalSearch { repair: repair.clone(), missing: WantedValues::default() };
     for wanted in values {
         search.missing.insert(wanted);

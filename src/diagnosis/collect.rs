@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::expiry::CertificateExpiry;
-use super::report::{Diagnosis, MemberReport};
-use super::{checks, standby};
+use super::checks;
+use super::report::{CertificateExpiry, Diagnosis, MemberReport, MirrorDiagnosis, Warning};
 use crate::client::{Client, Error};
 use crate::clock;
+use crate::node::StandbyWarning;
 use crate::wire::{AlarmInfo, ClusterReply};
 
 /// Diagnoses the cluster that `client` reaches. `connect` returns a client that tries one URL once.
@@ -27,7 +27,7 @@ pub(crate) async fn examine<E: From<Error>>(
     let relayed = relayed_alarms(client, &cluster, &reports).await;
     let mut diagnosis = checks::assemble(&cluster, reports, backups.as_ref().map(|reply| &reply.value), &relayed);
     if is_admin {
-        Box::pin(standby::check_mirrors(client, &mut diagnosis)).await;
+        Box::pin(check_mirrors(client, &mut diagnosis)).await;
     }
     Ok(diagnosis)
 }
@@ -88,4 +88,40 @@ async fn fetch_reports<E>(
         Some(((*url).clone(), MemberReport { status, settings, expiry, local_time, clock_error: took / 2 }))
     });
     Ok(join_all(requests).await.into_iter().flatten().collect())
+}
+
+/// Adds the mirrors and their warnings. Needs the admin permission.
+pub(super) async fn check_mirrors(client: &Client, diagnosis: &mut Diagnosis) {
+    let unchecked = |text: String| Warning::new(StandbyWarning::UNCHECKED, text);
+    let syncs = match client.syncs().await {
+        Ok(reply) => reply.value.syncs,
+        Err(error) => {
+            diagnosis.warnings.push(unchecked(format!("the mirrors could not be listed: {error}")));
+            return;
+        }
+    };
+    let names: Vec<String> = syncs.into_iter().filter(|sync| sync.sink.is_none()).map(|sync| sync.name).collect();
+    let requests: Vec<_> = names.iter().map(|name| client.standby(name)).collect();
+    let results = join_all(requests).await;
+    for (name, result) in names.into_iter().zip(results) {
+        let reply = match result {
+            Ok(reply) => reply,
+            Err(error) => {
+                let text =
+                    format!("whether the applications of the source of {name} could use this cluster is unknown");
+                diagnosis.warnings.push(unchecked(format!("{text}: {error}")));
+                continue;
+            }
+        };
+        let summary = reply.describe(&name);
+        diagnosis.mirrors.push(MirrorDiagnosis { name, copied: reply.copied, summary });
+        for warning in reply.warnings {
+            let code = StandbyWarning::CODES.into_iter().find(|code| *code == warning.code);
+            let warning = Warning::new(code.unwrap_or(StandbyWarning::UNCHECKED), warning.text);
+            // Mirrors of one source share their users, and so their warnings.
+            if !diagnosis.warnings.contains(&warning) {
+                diagnosis.warnings.push(warning);
+            }
+        }
+    }
 }

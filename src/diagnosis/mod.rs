@@ -6,13 +6,10 @@
 pub(crate) mod bundle;
 mod checks;
 mod collect;
-mod expiry;
 mod report;
-mod standby;
 pub(crate) mod version;
 pub(crate) mod witness;
 
 pub(crate) use checks::suitable_rtt;
 pub(crate) use collect::examine;
-pub(crate) use expiry::CertificateExpiry;
-pub(crate) use report::Diagnosis;
+pub(crate) use report::{CertificateExpiry, Diagnosis};

@@ -1,12 +1,6 @@
 //! The methods of [`Node`]. Each forwards to the part that owns the state and the logic.
 
-mod backups;
-mod space;
-mod startup;
-mod syncs;
-mod trends;
-mod verify;
-
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,12 +14,22 @@ use super::lifecycle::config::NodeConfig;
 use super::membership::{Change, ChangeOptions, ChangeOutcome, MemberError};
 use super::request::{ReadError, ReadOptions, ReadView, WriteError};
 use super::status::{ClusterStatus, SnapshotFile};
-use super::{Node, kv};
+use super::{
+    BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, DigestScope, Node,
+    ReplicaStatus, ScrubSpeed, kv,
+};
 use crate::clock::{self, Instant};
+use crate::node::archiving::Archiving;
+use crate::node::events::log::ClusterEvent;
+use crate::node::kv::quotas::label;
+use crate::node::startup::operator_bootstrap::{BootstrapStatus, NewBootstrap};
+use crate::node::trends::exchange::ClusterSeries;
+use crate::node::trends::requests::RequestStats;
+use crate::node::verify::Confirmation;
 use crate::raft::{Fatal, Roster, WitnessStatus};
-use crate::state::{Level, Quotas};
+use crate::state::{Digest, Level, Quotas, Txn, TxnReply};
 use crate::transport::PeerHandler;
-use crate::types::{LeaseId, Member, NodeId, Revision};
+use crate::types::{AlarmName, LeaseId, Member, NodeId, Revision};
 
 /// Setup, and the health of this node.
 impl Node {
@@ -325,5 +329,222 @@ impl Node {
     pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
         self.check_not_quarantined()?;
         self.0.auth.confirm_permissions(deadline).await
+    }
+}
+
+/// For a node that has `peers`, and looks for its cluster or waits for a bootstrap.
+impl Node {
+    /// What this node waits for and what the operator can do, while it looks for its cluster.
+    pub(crate) fn search_status(&self) -> Option<String> {
+        let status = self.0.context.search.status.lock().clone();
+        status.or_else(|| Some(self.0.context.local.refusal()?.0))
+    }
+
+    pub(crate) fn bootstrap_status(&self) -> BootstrapStatus {
+        self.0.operator_bootstrap.status()
+    }
+
+    /// Makes this node take part in the bootstrap of a new cluster, unless a cluster exists. The bootstrap runs once all
+    /// initial members have accepted the same request.
+    pub(crate) async fn request_bootstrap(&self, request: NewBootstrap, deadline: Instant) -> Result<(), MemberError> {
+        self.0.operator_bootstrap.request(request, deadline).await
+    }
+}
+
+/// For recent events, the last hour's metric time series, and the counters that feed those.
+impl Node {
+    /// The recent events, newest first, and the members that did not respond; or the reason why this node is not ready.
+    pub(crate) async fn cluster_events(&self) -> Result<(Vec<ClusterEvent>, Vec<String>), String> {
+        let queries = self.0.context.member_part(&self.0.peer_router.queries)?;
+        Ok(self.0.events.collect(queries).await)
+    }
+
+    /// Each member's metric time series for the last hour, or the reason why this node is not ready.
+    pub(crate) async fn cluster_series(&self) -> Result<Arc<ClusterSeries>, String> {
+        self.0.series.collect().await
+    }
+
+    /// The counters for the requests that this node serves.
+    pub(crate) fn request_stats(&self) -> &RequestStats {
+        &self.0.trends.requests
+    }
+}
+
+/// Replica verification.
+/// For replica verification.
+impl Node {
+    /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not
+    /// answer.
+    pub(crate) async fn verify_replicas(
+        &self,
+        start: Option<ScrubSpeed>,
+    ) -> Result<Vec<(NodeId, Option<ReplicaStatus>)>, ReadError> {
+        Ok(self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?.cluster_status(start).await)
+    }
+
+    /// Returns `true` once a majority of the voters confirms the digest, and `false` if no other replica can be asked.
+    /// Fails if the digest is disputed, or too few voters answer.
+    pub(crate) async fn confirm_digest(
+        &self,
+        scope: DigestScope,
+        digest: &Digest,
+        deadline: Instant,
+    ) -> Result<bool, ReadError> {
+        let verifier = self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?;
+        let reason = match tokio::time::timeout_at(deadline, verifier.confirm_digest(scope, digest)).await {
+            Ok(Confirmation::Confirmed) => return Ok(true),
+            Ok(Confirmation::Impossible) => return Ok(false),
+            Ok(Confirmation::Disputed) => "these keys differ between its replica and another; run 'quorate verify'",
+            Ok(Confirmation::Unanswered) | Err(_) => "no majority of the voters has confirmed the digest; try again",
+        };
+        Err(ReadError::NotReady(reason.to_owned()))
+    }
+
+    pub(crate) fn is_quarantined(&self) -> bool {
+        self.0.context.started().is_some_and(|raft| raft.integrity().condition().is_quarantined())
+    }
+
+    /// Fails while this replica is quarantined, or its state is not loaded. Cheap.
+    pub(crate) fn check_not_quarantined(&self) -> Result<(), ReadError> {
+        self.0.context.check_not_quarantined().map_err(ReadError::NotReady)
+    }
+
+    /// As [`Self::confirm_permissions`], for a request that a quarantined node serves too.
+    pub(crate) async fn confirm_permissions_in_quarantine(&self, deadline: Instant) -> Result<(), ReadError> {
+        self.0.auth.confirm_permissions(deadline).await
+    }
+}
+
+/// Whether writes to all keys are, or are about to be, refused. One tenant's full prefix is no fault of a member.
+fn is_store_full(alarm: &Alarm) -> bool {
+    match AlarmName::parse(&alarm.name) {
+        Some(AlarmName::DiskNearlyFull) => true,
+        Some(AlarmName::QuotaFull) => alarm.subject == label(b""),
+        _ => false,
+    }
+}
+
+/// For the quota of the whole store, and for etcd's alarm `NOSPACE`.
+impl Node {
+    /// Whether `NOSPACE` is active on this member.
+    pub(crate) fn has_no_space(&self) -> bool {
+        self.0.context.no_space.is_active(&self.local_quotas()) || self.local_alarms().iter().any(is_store_full)
+    }
+
+    /// The reachable members on which `NOSPACE` is active.
+    pub(crate) async fn members_without_space(&self) -> Result<BTreeSet<NodeId>, ReadError> {
+        let queries = self.peer_queries()?;
+        let (mut members, alarms) = futures::join!(queries.space_refusals(None, false), self.alarms());
+        let (alarms, _silent) = alarms.map_err(|error| ReadError::NotReady(error.to_string()))?;
+        let full: BTreeSet<_> = alarms.iter().filter(|(_, alarm)| is_store_full(alarm)).map(|(id, _)| *id).collect();
+        // Any alarm makes `etcdctl endpoint health` fail at all members, and a minority's disks refuse no write.
+        let voters = self.0.context.started().map(|raft| raft.roster().voters).unwrap_or_default();
+        if full.intersection(&voters).count() * 2 >= voters.len() {
+            members.extend(full);
+        }
+        Ok(members)
+    }
+}
+
+/// How often a waiting write checks whether the archives were read.
+const ROLLBACK_CHECK_POLL: Duration = Duration::from_millis(10);
+
+/// Backups and off-site writes.
+/// For backup targets and off-site writes.
+impl Node {
+    fn archiving(&self) -> Result<&Archiving, String> {
+        self.0.context.running(&self.0.archiving)
+    }
+
+    /// Delays a write while it could get a revision that was issued before a rollback.
+    pub(in crate::node) async fn await_rollback_check(&self, deadline: Instant) -> Result<(), WriteError> {
+        let is_starting = || self.0.context.started().is_some();
+        while self.0.archiving.get().map_or_else(is_starting, Archiving::awaits_rollback_check) {
+            if clock::now() + ROLLBACK_CHECK_POLL >= deadline {
+                return Err(WriteError::NotReady("it is comparing its data with its archives".to_owned()));
+            }
+            Box::pin(tokio::time::sleep(ROLLBACK_CHECK_POLL)).await;
+        }
+        Ok(())
+    }
+
+    /// The status of all backup targets, as reported by this node and the members that it reaches.
+    ///
+    /// # Errors
+    /// [`BackupError::NotReady`].
+    pub async fn backups(&self) -> Result<Vec<BackupTargetStatus>, BackupError> {
+        Ok(self.archiving().map_err(BackupError::NotReady)?.current_statuses().await)
+    }
+
+    /// Adds, changes or removes a declared backup target, and waits until this node has applied that.
+    ///
+    /// # Errors
+    /// [`BackupError`]. Nothing was changed, unless the error says that the outcome is unknown.
+    pub async fn change_backups(
+        &self,
+        change: BackupChange,
+        options: BackupChangeOptions,
+        deadline: Instant,
+    ) -> Result<BackupChangeResult, BackupError> {
+        let archiving = self.archiving().map_err(BackupError::NotReady)?;
+        archiving.change_targets(&self.1, change, options, deadline).await
+    }
+
+    /// Requests a full backup to the target of this name, and returns the node that will upload it.
+    ///
+    /// # Errors
+    /// [`BackupError`].
+    pub async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
+        self.archiving().map_err(BackupError::NotReady)?.send_full(name, deadline).await
+    }
+
+    /// The alarms of all members, and the members that did not report theirs.
+    ///
+    /// # Errors
+    /// [`BackupError::NotReady`].
+    pub async fn alarms(&self) -> Result<(Vec<(NodeId, Alarm)>, Vec<NodeId>), BackupError> {
+        let archiving = self.0.context.member_part(&self.0.archiving).map_err(BackupError::NotReady)?;
+        Ok(archiving.cluster_alarms(&self.0.alarms).await)
+    }
+
+    /// Whether this node's `OffsiteRule` requires a transaction to be archived before it is acknowledged.
+    #[must_use]
+    pub fn must_be_offsite(&self, txn: &Txn) -> bool {
+        self.0.archiving.get().is_some_and(|archiving| archiving.requires_offsite(txn))
+    }
+
+    /// Checks that enough backup targets are known for an off-site write. Call it before the write.
+    ///
+    /// # Errors
+    /// [`WriteError::NoOffsite`] or [`WriteError::NotReady`].
+    pub fn can_be_offsite(&self) -> Result<(), WriteError> {
+        self.archiving().map_err(WriteError::NotReady)?.check_offsite_targets()
+    }
+
+    /// Waits until `deadline` for enough archives to contain the changes of a transaction.
+    ///
+    /// # Errors
+    /// [`WriteError::NotOffsite`]: the write is committed, but not archived yet.
+    pub async fn await_offsite(&self, reply: &TxnReply, deadline: Instant) -> Result<(), WriteError> {
+        let Some(revision) = Archiving::written_revision(reply) else { return Ok(()) };
+        self.await_revision_offsite(revision, deadline).await
+    }
+
+    /// Whether writes to this key wait until they are archived.
+    pub(crate) fn is_offsite_key(&self, key: &[u8]) -> bool {
+        self.0.archiving.get().is_some_and(|archiving| archiving.is_offsite_key(key))
+    }
+
+    /// Like [`Self::await_offsite`], for everything up to a revision.
+    pub(crate) async fn await_revision_offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
+        self.archiving().map_err(WriteError::OutcomeUnknown)?.offsite(revision, deadline).await
+    }
+}
+
+/// Mirrors and feeds.
+impl Node {
+    /// The format level that this node has applied.
+    pub(crate) fn applied_level(&self) -> Level {
+        self.0.context.started().map_or(Level::FIRST, |raft| raft.reader().applied().level)
     }
 }

@@ -24,7 +24,6 @@ mod options;
 mod peer_call;
 mod peer_query;
 mod peer_rpc;
-mod raft_thread;
 mod request;
 mod scrape;
 mod startup;
@@ -55,13 +54,13 @@ pub(crate) use cluster::leader_transfer::TransferPreview;
 pub use cluster::leader_transfer::{TransferError, TransferOutcome};
 pub use cluster::probes::{PeerLatency, advised_rtt};
 pub(crate) use cluster::security::SecuritySettings;
+pub use datadir::OpenFiles;
 pub use datadir::advertised::{AdvertisedAddress, AdvertisedLocation};
 pub use datadir::directory::{Directory, Identity};
 pub use datadir::error::DirectoryError;
 pub(crate) use datadir::etcd_guard::{guard_against_etcd, unretired_etcd_directory};
 pub(crate) use datadir::forced_start::{FORCED_MARKER, record_forced_start};
 pub(crate) use datadir::lineage::Ancestor;
-pub use datadir::open_files::OpenFiles;
 pub(crate) use datadir::preflight::is_directory_in_use;
 pub(crate) use datadir::requests::{request_join, requested_join};
 pub(crate) use datadir::successor::{Relation, Successor};
@@ -77,8 +76,9 @@ pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
 pub(crate) use lifecycle::recover::PendingRecovery;
 pub use lifecycle::recover::{NewCluster, RecoverError, RecoverOptions, RecoverySource, Survivor, UnfinishedRecovery};
 pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
-pub(crate) use lifecycle::restore::{BuiltRestore, ClusterBuilder, OverlappedRestore};
-pub(crate) use lifecycle::restore::{access_at, state_of_snapshot, unchecked_state_at};
+pub(crate) use lifecycle::restore::{
+    BuiltRestore, ClusterBuilder, OverlappedRestore, access_at, state_of_snapshot, unchecked_state_at,
+};
 pub use membership::{
     Change, ChangeOptions, ChangeOutcome, Join, MEMBERS_MAX, MemberError, MemberPatch, MemberPolicy, MemberRef,
     NewMember, Quorums, VOTERS_MIN_DEFAULT, ZoneQuorum,
@@ -92,10 +92,9 @@ pub(crate) use startup::search_state::SearchSettings;
 pub use startup::start_error::StartError;
 pub(crate) use startup::survey::{StoredMember, peek_member};
 pub use status::{ClusterStatus, MemberStatus, NodeStatus, Role, Sizes, SnapshotFile, ViewSource};
-pub(crate) use trends::STEP as SERIES_STEP;
 pub(crate) use trends::exchange::ClusterSeries;
 pub(crate) use trends::requests::{Protocol, RequestClass};
-pub(crate) use trends::series::{POINTS_MAX as SERIES_POINTS_MAX, Sample};
+pub(crate) use trends::{POINTS_MAX as SERIES_POINTS_MAX, STEP as SERIES_STEP, Sample};
 pub use verify::{
     DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyConfig,
     VerifyPhase, VerifyProgress,
@@ -108,7 +107,7 @@ use self::cluster::probes::Prober;
 use self::cluster::view::ClusterView;
 use self::context::Context;
 use self::datadir::DataDir;
-use self::events::exchange::EventExchange;
+use self::events::EventExchange;
 use self::events::log::EventLog;
 use self::kv::compaction::ManualCompaction;
 use self::kv::leases::LeaseManager;

@@ -12,7 +12,7 @@ use super::Node;
 use super::alarms::Alarm;
 use super::cluster::format_level::FormatLevels;
 use super::cluster::probes::PeerLatency;
-use super::datadir::free_space::fullest_disk;
+use super::datadir::fullest_disk;
 use super::kv::read::barrier_error;
 use super::request::ReadError;
 use crate::clock::{self, Instant};

@@ -7,10 +7,9 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::paging::Pager;
 use super::replicate::drop_invalid_keys;
 use super::runner::{BATCH_BYTES_MAX, BATCH_KEYS_MAX, Interrupt, SyncRunner, bound_after, local_read_failed, range};
-use super::source::Source;
+use super::source::{Pager, Source};
 use super::source_faults::{Fallback, PageDigest};
 use crate::client::{Client, ListOptions, ReadOptions};
 use crate::host;

@@ -13,7 +13,6 @@ mod feed;
 mod files;
 mod leases;
 mod mirror;
-mod paging;
 mod replicate;
 mod runner;
 mod sinks;
@@ -38,11 +37,10 @@ pub(crate) use self::configured::declare;
 use self::files::SyncFiles;
 use self::runner::SyncRunner;
 use crate::client::{Builder, Client, SendFn};
-use crate::host;
 use crate::host::tasks::{Task, Tasks};
-use crate::latest_value;
 use crate::node::Node;
 use crate::state::{Mirror, Mirrors};
+use crate::{host, latest_value};
 
 /// How often leadership is checked while there are syncs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -11,16 +11,14 @@ use bytes::Bytes;
 use tokio::sync::Mutex;
 
 use super::files::{SyncFiles, with_sync_options};
-use super::paging::Pager;
+use super::source::Pager;
 use super::source_faults::SourceFaults;
 use super::switchover::SwitchoverAttempt;
 use super::user_copier::{CopyError, UserCopier};
 use super::{Context, EventSink};
 use crate::client::{Builder, Error};
 use crate::clock::{self, Instant};
-use crate::host;
 use crate::host::tasks::Tasks;
-use crate::latest_value;
 use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceStatus, WriteError};
 use crate::state::{
     Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Page, RangeRead, Rejection, StateView,
@@ -29,6 +27,7 @@ use crate::storage::Order;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{KeyRange, Revision, redact_urls};
 use crate::wire::{Code, SyncDeclaration};
+use crate::{host, latest_value};
 
 /// How long one command may take.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);

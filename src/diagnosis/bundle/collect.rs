@@ -15,8 +15,7 @@ use serde_json::json;
 use crate::client::{Client, Error};
 use crate::clock;
 use crate::diagnosis::checks;
-use crate::diagnosis::expiry::CertificateExpiry;
-use crate::diagnosis::report::MemberReport;
+use crate::diagnosis::report::{CertificateExpiry, MemberReport};
 use crate::types::{Name, has_endpoint};
 use crate::wire::{AlarmsReply, ClusterReply, Code, StatusReply, ViewSource};
 

@@ -4,21 +4,20 @@
 //! and the disks; the rest is a fraction of a millisecond without load.
 
 mod alarms;
-mod certificates;
-mod local_reads;
 mod production;
-mod upgrade;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use self::alarms::UnreportedAlarms;
-use super::report::{Diagnosis, MemberDiagnosis, MemberReport, Warning};
-use super::witness;
+use super::report::{CertificateExpiry, Diagnosis, MemberDiagnosis, MemberReport, Warning};
+use super::{version, witness};
+use crate::diagnosis::version::Program;
 use crate::node::{SecuritySettings, advised_rtt};
+use crate::tls::ChainLink;
 use crate::types::escape::quoted;
-use crate::types::units::format_duration;
-use crate::types::{AlarmName, redact_url};
+use crate::types::units::{format_duration, rfc3339};
+use crate::types::{AlarmName, WallTime, redact_url};
 use crate::wire::{AlarmInfo, BackupsReply, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
@@ -86,9 +85,9 @@ fn diagnose(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, relay
     warn_of_voters(&mut warnings, cluster);
     warn_of_timers(&mut warnings, cluster, reports, &timers);
     warn_of_clocks(&mut warnings, &diagnoses, &mut alarms);
-    warnings.extend(upgrade::upgrade_warning(cluster, reports));
-    warnings.extend(local_reads::local_reads_warning(cluster, reports));
-    warnings.extend(certificates::certificate_warnings(reports, &mut alarms));
+    warnings.extend(upgrade_warning(cluster, reports));
+    warnings.extend(local_reads_warning(cluster, reports));
+    warnings.extend(certificate_warnings(reports, &mut alarms));
     warnings.extend(security_warning(reports, &mut alarms));
     warnings.extend(reports.values().filter_map(etcd_warning));
     warnings.extend(alarms.into_warnings());
@@ -128,7 +127,7 @@ fn diagnose_member(
         role,
         zone: member.zone.clone(),
         answers: report.is_some(),
-        version: upgrade::program(member, report).map(|program| program.version),
+        version: program(member, report).map(|program| program.version),
         fsync_ms: report.and_then(|report| report.status.fsync_ms),
         clock_offset_ms: offset,
         clock_error_ms: error.filter(|_| offset.is_some()),
@@ -155,7 +154,7 @@ fn commit_ms(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>, lead
     }
     let fsync = |id: u64| reports.get(&id).and_then(|report| report.status.fsync_ms);
     // With several voters, a commit also waits for each member with local reads.
-    let readers = local_reads::readers(cluster, reports);
+    let readers = readers(cluster, reports);
     let readers = readers.filter_map(|reader| Some(rtt_between(reports, leader.id, reader.id)? + fsync(reader.id)?));
     let own = fsync(leader.id)?;
     let voters = voters(cluster);
@@ -323,6 +322,110 @@ fn warn_of_clocks(warnings: &mut Vec<Warning>, diagnoses: &[MemberDiagnosis], al
         let is_same = |alarm: &AlarmInfo| alarm.subject == fast.name || alarm.subject == slow.name;
         warnings.push(alarms.merge(Warning::new("clocks_differ", text), AlarmName::ClockDiffers, is_same));
     }
+}
+
+/// The version that a member runs: from its own status, or else from the cluster's member list.
+fn program(member: &MemberInfo, report: Option<&MemberReport>) -> Option<Program> {
+    let second_hand = || member.version.clone().map(|version| Program { version, newest_level: None });
+    report.map(|report| Program::of(&report.status)).or_else(second_hand)
+}
+
+/// The warning, if the members are known to run different versions.
+///
+/// Members differ if their versions, commits or newest format levels do.
+fn upgrade_warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+    let named = |member: &MemberInfo| Some((member.name.clone(), program(member, reports.get(&member.id))?));
+    let members: Vec<_> = cluster.members.iter().filter_map(named).collect();
+    let versions: BTreeSet<_> = members.iter().map(|(_, program)| &program.version).collect();
+    let levels: BTreeSet<_> = members.iter().filter_map(|(_, program)| program.newest_level).collect();
+    (versions.len() > 1 || levels.len() > 1).then(|| {
+        let programs = version::by_program(&members).join("; ");
+        let text = format!("the members run different versions: {programs}; finish the rolling upgrade or downgrade");
+        Warning::new("versions_differ", text)
+    })
+}
+
+fn flag(reports: &BTreeMap<u64, MemberReport>, member: &MemberInfo, key: &str) -> Option<bool> {
+    reports.get(&member.id)?.settings.as_ref()?.settings.get(key)?.as_bool()
+}
+
+/// The members that are known to have `--local-reads`.
+fn readers<'a>(
+    cluster: &'a ClusterReply,
+    reports: &'a BTreeMap<u64, MemberReport>,
+) -> impl Iterator<Item = &'a MemberInfo> {
+    cluster.members.iter().filter(|member| flag(reports, member, "local_reads") == Some(true))
+}
+
+/// The first requirement of local reads that is not met.
+fn local_reads_warning(cluster: &ClusterReply, reports: &BTreeMap<u64, MemberReport>) -> Option<Warning> {
+    let reader = readers(cluster, reports).next()?;
+    let voters = voters(cluster);
+    let lacking = voters.iter().filter(|voter| flag(reports, voter, "read_leases") == Some(false));
+    let names = lacking.map(|voter| voter.name.as_str()).collect::<Vec<_>>().join(", ");
+    let (code, condition) = if !names.is_empty() {
+        ("read_leases_missing", format!("under a leader with --read-leases; add --read-leases to {names}"))
+    } else if voters.len() == 1 && cluster.members.len() > 1 {
+        ("local_reads_unavailable", "with at least two voters; promote a learner".to_owned())
+    } else {
+        return None;
+    };
+    Some(Warning::new(code, format!("{} has --local-reads, which works only {condition}", reader.name)))
+}
+
+/// Earlier than the alarm, because `doctor` is run only now and then.
+const WARNING_TIME: Duration = Duration::from_hours(30 * 24);
+
+/// The certificates that share one warning.
+struct CertificateKind {
+    name: &'static str,
+    expiry: fn(CertificateExpiry) -> Option<WallTime>,
+    /// The subjects of the alarm for them.
+    links: &'static [ChainLink],
+    remedy: &'static str,
+}
+
+const CERTIFICATE_KINDS: [CertificateKind; 2] = [
+    CertificateKind {
+        name: "certificate",
+        expiry: |expiry| expiry.node,
+        links: &[ChainLink::Node],
+        remedy: "run 'quorate init CLUSTER --renew', or see docs/operate/tls.md#renewing-a-certificate",
+    },
+    CertificateKind {
+        name: "CA",
+        expiry: |expiry| expiry.ca,
+        links: &[ChainLink::Intermediate, ChainLink::Root],
+        remedy: "see docs/operate/tls.md#rotating-the-ca",
+    },
+];
+
+fn certificate_warnings(reports: &BTreeMap<u64, MemberReport>, alarms: &mut UnreportedAlarms<'_>) -> Vec<Warning> {
+    CERTIFICATE_KINDS.iter().filter_map(|kind| certificate_warning(reports, kind, alarms)).collect()
+}
+
+/// One warning for all members on which this kind of certificate expires soon.
+fn certificate_warning(
+    reports: &BTreeMap<u64, MemberReport>,
+    kind: &CertificateKind,
+    alarms: &mut UnreportedAlarms<'_>,
+) -> Option<Warning> {
+    let describe = |report: &MemberReport| {
+        let at = (kind.expiry)(report.expiry)?;
+        let left = Duration::from_millis(at.get()).saturating_sub(report.local_time);
+        let verb = if left.is_zero() { "expired" } else { "expires" };
+        (left < WARNING_TIME).then(|| format!("the {} of {} {verb} at {}", kind.name, report.status.name, rfc3339(at)))
+    };
+    let found: Vec<String> = reports.values().filter_map(describe).collect();
+    if found.is_empty() {
+        return None;
+    }
+    let is_same = |alarm: &AlarmInfo| {
+        let is_listed = reports.get(&alarm.node_id).and_then(describe).is_some();
+        is_listed && kind.links.iter().any(|link| link.name() == alarm.subject)
+    };
+    let name = AlarmName::CertificateExpiring;
+    Some(alarms.merge(Warning::new(name.as_str(), format!("{}; {}", found.join(", "), kind.remedy)), name, is_same))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::cause::{Cause, Causes};
 use crate::host::DiskSpace;
-use crate::node::datadir::free_space::fullest_disk;
+use crate::node::datadir::fullest_disk;
 use crate::node::scrape::on_scrape;
 use crate::raft::{DiskGauge, DiskUsage, Integrity, scarce_inodes};
 use crate::telemetry::Metrics;

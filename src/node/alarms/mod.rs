@@ -9,14 +9,10 @@
 
 pub(super) mod cause;
 pub(super) mod certificates;
-mod clocks;
 mod disk;
-mod neighbours;
 pub(super) mod no_space;
-mod panics;
 mod quorum;
 mod restart;
-mod stall;
 mod witness;
 
 use std::collections::BTreeMap;
@@ -29,24 +25,24 @@ use serde::{Deserialize, Serialize};
 
 use self::cause::{Cause, Causes};
 use self::disk::Disk;
-use self::panics::PanicAlarms;
 use self::quorum::QuorumAlarms;
 use self::witness::WitnessAlarms;
 use super::cluster::probes::Prober;
-use super::cluster::security::is_local;
+use super::cluster::security::{SecuritySettings, is_local};
 use super::context::Context;
 use super::events::log::EventLog;
 use super::kv::quotas::{QuotaAlarms, QuotaManager};
 use super::mirrors::MirrorManager;
 use crate::audit::AuditLog;
-use crate::clock;
+use crate::clock::{self, Instant};
 use crate::host::files;
-use crate::host::tasks::Task;
+use crate::host::tasks::{Supervisor, Task};
+use crate::node::cluster::split_guard::Hold;
 use crate::node::scrape::on_scrape;
-use crate::raft::RaftNode;
+use crate::raft::{ClockError, RaftNode};
 use crate::telemetry::Metrics;
 use crate::types::units::format_duration;
-use crate::types::{AlarmName, WallTime};
+use crate::types::{AlarmName, ClusterId, WallTime};
 
 /// How often the alarms are evaluated.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -186,13 +182,13 @@ impl AlarmChecks {
             let mut found = quorum.causes(&self.context, &self.prober, &self.raft);
             found.extend(witness.causes(&self.raft, self.context.leader().is_some()));
             found.extend(disk.causes(self.raft.disk(), self.raft.integrity()));
-            found.extend(stall::stall_causes(&self.raft));
+            found.extend(stall_causes(&self.raft));
             found.extend(quotas.causes(&self.raft));
             found.extend(self.quotas.history_cause(&self.raft));
             found.extend(self.mirrors.alarm_causes());
             found.extend(open_files_low());
-            found.extend(neighbours::neighbour_causes(&self.context, &self.prober, &self.raft));
-            found.extend(clocks::clock_causes(&self.raft));
+            found.extend(neighbour_causes(&self.context, &self.prober, &self.raft));
+            found.extend(clock_causes(&self.raft));
             found.extend(open_access(&self.context));
             found.extend(self.context.audit.as_ref().and_then(audit_failing));
             board.update(AlarmSource::Node, found);
@@ -256,9 +252,123 @@ fn open_files_low() -> Option<(String, Cause)> {
     (files::client_connection_capacity() == 0).then(|| ("process".into(), cause()))
 }
 
+/// The alarm for clock skew between this node and the other members.
+///
+/// If a majority of the clocks agree, only the nodes outside that majority raise the alarm.
+fn clock_causes(raft: &RaftNode) -> Causes {
+    let Some(error) = raft.clocks().own_error() else { return Causes::new() };
+    let name = raft.roster().members.remove(&raft.id()).map_or_else(|| raft.id().to_string(), |member| member.name);
+    vec![(name, skew_cause(error))]
+}
+
+fn skew_cause(ClockError { ahead_ms, is_outvoted }: ClockError) -> Cause {
+    let off = format_duration(Duration::from_secs(ahead_ms.unsigned_abs() / 1_000));
+    let way = if ahead_ms > 0 { "ahead of" } else { "behind" };
+    let effect = if is_outvoted {
+        "as leader it timestamps writes with their time"
+    } else {
+        "no majority agrees on the time, so a leader timestamps writes with its own clock, and point-in-time recovery \
+         may stop at the wrong write"
+    };
+    Cause {
+        name: AlarmName::ClockDiffers,
+        since: None,
+        detail: format!("the clock of this node is {off} {way} those of the other members; {effect}"),
+        action: "check the time synchronization (NTP) of its machine; 'quorate doctor' shows all clocks",
+    }
+}
+
+/// A write that has waited this long raises the alarm.
+const DISK_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The subject of each cause is the folder that is written. Call it once per [`INTERVAL`].
+fn stall_causes(raft: &RaftNode) -> impl Iterator<Item = (String, Cause)> {
+    let waits = [("log", raft.flush_wait(INTERVAL)), ("state", raft.integrity().state_write_wait(INTERVAL))];
+    waits.into_iter().filter(|(_, waited)| *waited >= DISK_WAIT_MAX).map(|(subject, waited)| {
+        let cause = Cause {
+            name: AlarmName::DiskStalled,
+            since: None,
+            detail: format!("a write or fsync of the {subject} has not ended after {} s", waited.as_secs()),
+            action: "check this node's disk and the kernel log; stop the node if it is the leader and writes fail",
+        };
+        (subject.to_owned(), cause)
+    })
+}
+
+fn neighbour_causes(context: &Context, prober: &Prober, raft: &RaftNode) -> Causes {
+    let causes = other_cluster(context, raft).into_iter().chain(security_differs(context, prober, raft));
+    causes.map(|cause| ("members".to_owned(), cause)).collect()
+}
+
+fn other_cluster(context: &Context, raft: &RaftNode) -> Option<Cause> {
+    let name = AlarmName::OtherCluster;
+    if let Some(Hold { detail, action }) = context.split_guard.hold(raft) {
+        return Some(Cause { name, since: None, detail: format!("this node serves no data: {detail}"), action });
+    }
+    let others = context.split_guard.others();
+    let found = others.iter().map(|(address, other)| format!("cluster {} runs at {address}", other.id));
+    let caller = raft.calling_cluster().map(|cluster| format!("cluster {cluster} calls this node as its member"));
+    let evidence: Vec<String> = found.chain(caller).collect();
+    let parent = context.local.directory().lineage().parent.filter(|parent| *parent != ClusterId::ZERO);
+    let origin = parent.map(|parent| format!(" (restored from cluster {parent})")).unwrap_or_default();
+    (!evidence.is_empty()).then(|| Cause {
+        name,
+        since: None,
+        detail: format!("this is cluster {}{origin}, but {}", context.cluster_id(), evidence.join(", and ")),
+        action: "clients may reach two different stores: stop the nodes of the wrong cluster, or correct the addresses \
+                 in the configuration; see docs/runbooks.md#two-clusters-share-addresses",
+    })
+}
+
+fn security_differs(context: &Context, prober: &Prober, raft: &RaftNode) -> Option<Cause> {
+    let mut profiles = prober.profiles();
+    profiles.insert(raft.id(), context.local.profile());
+    profiles.retain(|_, profile| profile.cluster == Some(context.cluster_id()));
+    let mut members = BTreeMap::new();
+    for (id, member) in raft.roster().members {
+        members.extend(profiles.remove(&id).map(|profile| (member.name, profile.settings.security)));
+    }
+    let detail = SecuritySettings::differences(&members, !raft.reader().applied().users.auth_enabled())?;
+    Some(Cause { name: AlarmName::SecurityDiffers, since: None, detail, action: SecuritySettings::ACTION })
+}
+
+/// How long the alarm stays after a task's last panic.
+const PANIC_KEPT: Duration = Duration::from_hours(1);
+
+/// The number of panics of each task, and when that number last rose.
+#[derive(Default)]
+struct PanicAlarms(BTreeMap<String, (u32, Instant)>);
+
+impl PanicAlarms {
+    fn causes(&mut self, supervisor: &Supervisor) -> Causes {
+        let before = std::mem::take(&mut self.0);
+        supervisor.retain_panics(|task, count| {
+            let last = before.get(task).filter(|(seen, _)| *seen == count).map_or_else(clock::now, |(_, at)| *at);
+            let is_recent = last.elapsed() < PANIC_KEPT;
+            if is_recent {
+                self.0.insert(task.to_owned(), (count, last));
+            }
+            is_recent
+        });
+        self.0.iter().map(|(task, (count, _))| (task.clone(), panic_cause(*count))).collect()
+    }
+}
+
+fn panic_cause(count: u32) -> Cause {
+    let times = if count == 1 { "once".to_owned() } else { format!("{count} times") };
+    Cause {
+        name: AlarmName::TaskPanicked,
+        since: None,
+        detail: format!("this background task has panicked {times}; the node restarts it after each panic"),
+        action: "find 'panicked at' in the node's standard error, and report the bug; see \
+                 docs/runbooks.md#a-background-task-panicked",
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio_util::sync::CancellationToken;
 
     fn cause(name: AlarmName, since: Option<WallTime>) -> (String, Cause) {
         ("n2".into(), Cause { name, since, detail: "it is so".into(), action: "do this" })
@@ -293,5 +403,22 @@ mod tests {
         board.update(AlarmSource::Node, vec![cause(AlarmName::DiskLow, None)]);
         board.update(AlarmSource::Node, Vec::new());
         assert_eq!(board.all().into_iter().map(|alarm| alarm.name).collect::<Vec<_>>(), ["backup_gap"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_alarm_clears_an_hour_after_the_last_panic() {
+        let supervisor = Supervisor::default();
+        let stopping = CancellationToken::new();
+        let mut alarms = PanicAlarms::default();
+        for count in [1, 2] {
+            assert!(supervisor.must_restart("feed", &stopping, async { panic!("on purpose") }).await);
+            let expected = [("feed".to_owned(), panic_cause(count))];
+            assert_eq!(alarms.causes(&supervisor), expected);
+            tokio::time::sleep(PANIC_KEPT - Duration::from_secs(1)).await;
+            assert_eq!(alarms.causes(&supervisor), expected);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(alarms.causes(&supervisor), []);
+        assert_eq!(alarms.causes(&supervisor), [], "the supervisor has forgotten the task");
     }
 }

@@ -20,7 +20,6 @@ mod messages;
 mod metrics;
 mod offsite;
 mod plaintext;
-mod rollback;
 mod selection;
 mod source;
 mod status_exchange;

@@ -1,20 +1,18 @@
 //! The ordered stream of key changes that watches and feeds consume.
 //!
 //! A watcher is a position in the history (`cursor`), not a queue, so a slow watcher buffers nothing. The dispatcher
-//! reads new changes once (`segment`), and offers them to the watchers of their keys (`index`). Watchers with the same
-//! range and options share the selected changes (`selection`) and their encoding (`encoded`). Work that grows with the
-//! size of a revision runs on a blocking thread, and the results are kept in caches of a fixed size.
+//! reads new changes once (`segment`), and offers them to the watchers of their keys. Watchers with the same range and
+//! options share the selected changes (`selection`) and their encoding (`encoded`). Work that grows with the size of a
+//! revision runs on a blocking thread, and the results are kept in caches of a fixed size.
 //!
 //! A watcher receives every change of its keys after its start revision exactly once, in order and in whole revisions,
-//! or an error if that history was compacted (`retention`). Nothing is read while there are no watchers.
+//! or an error if that history was compacted. Nothing is read while there are no watchers.
 
 mod cache;
 mod cursor;
 mod encoded;
 mod format;
-mod index;
 mod range_tree;
-mod retention;
 mod segment;
 mod selection;
 mod set;
@@ -29,24 +27,24 @@ use tokio::sync::Notify;
 use tokio_util::task::TaskTracker;
 
 use self::cache::Cache;
-use self::cursor::Cursor;
-pub(crate) use self::encoded::{EncodedChanges, EncodedPart, FormatSlot};
-pub(crate) use self::format::ChangeFormat;
-use self::index::WatcherIndex;
+use self::cursor::{Cursor, WatcherIndex};
 use self::segment::{Previous, Segment};
-pub use self::selection::{ChangeBatch, KeyChange};
 use self::selection::{LARGE_IDLE_TIME, Selection, SelectionKey, Selections};
-pub(crate) use self::set::{SetUpdate, WatchSet};
 use self::watcher::Start;
-pub use self::watcher::{WatchSpec, Watcher};
 use super::request::ReadError;
-use crate::host::page_cache;
-use crate::host::tasks::{Task, Tasks};
+use crate::host::tasks::{Task, Tasks, resume_panic};
+use crate::host::{self, page_cache};
 use crate::raft::{AppliedTo, RaftNode};
 use crate::replica::condition::Condition;
 use crate::state::{HistoryHold, StateReader};
 use crate::types::{KeyRange, Revision};
-use crate::{clock, host, latest_value};
+use crate::{clock, latest_value};
+
+pub(crate) use self::encoded::{EncodedChanges, EncodedPart, FormatSlot};
+pub(crate) use self::format::ChangeFormat;
+pub use self::selection::{ChangeBatch, KeyChange};
+pub(crate) use self::set::{SetUpdate, WatchSet};
+pub use self::watcher::{WatchSpec, Watcher};
 
 /// The default size of all caches together. Each of the two segment caches gets a tenth, and selections the rest.
 pub(super) const CACHE_BYTES_DEFAULT: usize = 160 * 1024 * 1024;
@@ -361,6 +359,75 @@ impl Changes {
             Ok(())
         })
         .await
+    }
+}
+
+/// A watcher stops delaying the removal of compacted history once its changes have been unread for this long.
+const LAG_MAX: Duration = Duration::from_secs(3);
+
+/// The longest time that compacted history is kept for watchers, even if the dispatcher lags or can't read the disk.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Keeps compacted history on this replica until the open watchers have read it.
+///
+/// A member can apply changes and their compaction in one step. So the history is always held, and the hold advances to
+/// the compaction revision only after the dispatcher has offered the changes and the watchers that keep up have read
+/// them.
+impl Changes {
+    /// Pins the history that watchers read. Drop the result after one read, because it delays compaction.
+    fn history(&self) -> Arc<HistoryHold> {
+        let mut history = self.0.history.lock();
+        let reader = (self.0.reader)();
+        if !history.belongs_to(&reader) {
+            *history = Arc::new(reader.hold_history());
+        }
+        Arc::clone(&history)
+    }
+
+    /// After each compaction, releases the compacted history once watchers have read it. Runs until the node stops.
+    async fn follow_compactions(self) {
+        let mut applied = self.0.applied.clone();
+        loop {
+            applied.borrow_and_update();
+            let (held, compacted) = {
+                let history = self.history();
+                (history.oldest(), history.compacted())
+            };
+            if held < compacted {
+                let deadline = clock::now() + WAIT_MAX;
+                // The state may be replaced during the wait, by one with a lower compaction revision.
+                while self.is_needed(compacted.min(self.history().compacted())) && clock::now() < deadline {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                let changes = self.clone();
+                if resume_panic(host::blocking(move || changes.release_history(compacted)).await).is_none() {
+                    return;
+                }
+            } else if applied.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Whether a watcher that keeps up may still have to read changes up to this revision.
+    fn is_needed(&self, revision: Revision) -> bool {
+        let dispatch = self.0.dispatch.lock();
+        let now = clock::now();
+        let mut behind_since = dispatch.watchers.cursors().filter_map(|cursor| cursor.behind_since(revision));
+        !dispatch.watchers.is_empty() && (dispatch.to < revision || behind_since.any(|since| now < since + LAG_MAX))
+    }
+
+    /// Allows the history below `compacted` to be removed. Blocks while a compaction step is being written.
+    fn release_history(&self, compacted: Revision) {
+        let held = self.history();
+        let advanced = Arc::new(held.advanced_to(compacted));
+        // The old and the new hold are both dropped after the lock is released.
+        let mut history = self.0.history.lock();
+        if Arc::ptr_eq(&history, &held) {
+            *history = Arc::clone(&advanced);
+        }
     }
 }
 

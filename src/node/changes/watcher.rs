@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use tokio::task::JoinHandle;
 
-use super::cursor::{Cursor, ReadyQueue, Ticket};
-use super::index::Registration;
+use super::cursor::{Cursor, ReadyQueue, Registration, Ticket};
 use super::selection::{Audience, SelectionKey};
 use super::{ChangeBatch, Changes, WatchError};
 use crate::host::tasks::spawn_for_request;

@@ -3,20 +3,21 @@
 //! Automatic compaction keeps history younger than [`RETENTION_MIN`], so that paged listings can finish. With the
 //! default, [`History::Share`], a small store keeps every revision, and history never fills a disk.
 //!
-//! Every compaction stops before the changes that a feed has yet to deliver (`feed_hold`). A request still succeeds
-//! then, and the leader compacts the rest once the feed has moved on.
+//! Every compaction stops before the changes that a feed has yet to deliver. A request still succeeds then, and the
+//! leader compacts the rest once the feed has moved on.
 //!
 //! Streamed listings pin their view, and only a requested compaction ends them. The log does not record who started a
 //! compaction, so the node that receives the request notifies the members that it can reach.
 
+use std::cmp::Reverse;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
+use serde::Deserialize;
 
-use super::feed_hold::{self, HoldSpace};
 use super::read::barrier_error;
 use crate::clock::{self, Instant, SteadyClock};
 use crate::host;
@@ -24,9 +25,9 @@ use crate::host::tasks::Task;
 use crate::node::Node;
 use crate::node::peer_call::MessageType;
 use crate::node::request::{ReadError, WriteError};
-use crate::raft::RaftNode;
+use crate::raft::{DiskReport, RaftNode};
 use crate::state::command::Operation;
-use crate::state::{Applied, Rejection};
+use crate::state::{Applied, Mirror, Rejection};
 use crate::transport::Channel;
 use crate::types::{ClusterId, Revision, WallTime};
 
@@ -202,7 +203,7 @@ impl Node {
         let disk_bytes = raft.disk().usage().map(|usage| usage.space.size);
         let space = HoldSpace::new(disk_bytes, voters.len(), voters.iter().filter_map(report));
         let cluster = self.0.context.local.identity().map(|identity| identity.cluster);
-        feed_hold::oldest_needed(&raft.reader().applied(), cluster, space).map_or(revision, |held| held.min(revision))
+        oldest_needed(&raft.reader().applied(), cluster, space).map_or(revision, |held| held.min(revision))
     }
 
     /// Compacts the history regularly while this node is the leader. Call it once, after [`Self::start`]. Without it,
@@ -240,6 +241,59 @@ impl Node {
         });
         self.0.context.tasks.spawn_until_stopped(work);
     }
+}
+
+/// A feed without a limit of its own holds up to 1/N of the disk.
+const HOLD_DISK_PART: u64 = 10;
+
+/// The part of a feed's declaration that matters here.
+#[derive(Deserialize)]
+struct HoldSetting {
+    hold_bytes: Option<u64>,
+}
+
+/// The limits that the disks set for a hold, in bytes.
+///
+/// The hold lowers the revision of a compaction before it is proposed. So every member and every snapshot has the held
+/// changes, and they survive a restart and a failover.
+///
+/// A mirror holds nothing: its position is a revision of another cluster.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HoldSpace {
+    default: u64,
+    /// What writes may still take on a majority. No hold exceeds it, so a hold shrinks before it can stop writes.
+    spare: u64,
+}
+
+impl HoldSpace {
+    /// `reports` are those of the reachable ones among `voters`.
+    pub(super) fn new(disk_bytes: Option<u64>, voters: usize, reports: impl IntoIterator<Item = DiskReport>) -> Self {
+        let spare = |report: DiskReport| if report.is_short { 0 } else { report.spare };
+        let mut spares: Vec<u64> = reports.into_iter().map(spare).collect();
+        spares.sort_unstable_by_key(|spare| Reverse(*spare));
+        Self {
+            // Some file systems report a size of zero.
+            default: disk_bytes.filter(|size| *size > 0).map_or(u64::MAX, |size| size / HOLD_DISK_PART),
+            spare: spares.get(voters / 2).or(spares.last()).copied().unwrap_or(u64::MAX),
+        }
+    }
+}
+
+/// The revision beyond which no compaction may go; `None` if no feed holds history.
+pub(super) fn oldest_needed(applied: &Applied, cluster: Option<ClusterId>, space: HoldSpace) -> Option<Revision> {
+    // Between two samples, the timeline does not show which part of the history would fit.
+    if applied.timeline.unsampled_bytes() > space.spare {
+        return None;
+    }
+    // A feed from before a restore begins with a gap, whatever is kept.
+    let continues = |feed: &Mirror| feed.progress.source.is_none_or(|id| id == ClusterId::ZERO || Some(id) == cluster);
+    let feeds = applied.mirrors.iter().map(|(_, sync)| sync).filter(|sync| sync.is_feed() && continues(sync));
+    let needed = feeds.filter_map(|feed| {
+        let declared = serde_json::from_slice(&feed.declaration).ok().and_then(|HoldSetting { hold_bytes }| hold_bytes);
+        let bytes = Some(declared.unwrap_or(space.default).min(space.spare)).filter(|bytes| *bytes > 0)?;
+        Some(applied.timeline.revision_within(bytes).unwrap_or_default().max(feed.progress.revision))
+    });
+    needed.min()
 }
 
 #[cfg(test)]
@@ -317,7 +371,7 @@ mod tests {
     fn history_is_kept_for_a_lagging_feed_up_to_its_limit() {
         let held = |declaration, disk_bytes| {
             let space = HoldSpace::new(disk_bytes, 1, [DiskReport::UNKNOWN]);
-            feed_hold::oldest_needed(&written(100, declaration), None, space).map(Revision::get)
+            oldest_needed(&written(100, declaration), None, space).map(Revision::get)
         };
         // Everything after the feed's position is kept, or only the newest 30,000 bytes of that.
         assert_eq!(held("{}", Some(1 << 30)), Some(FEED_AT - 1));
@@ -333,7 +387,7 @@ mod tests {
         let applied = written(100, r#"{"hold_bytes":1000000}"#);
         let held = |reports: &[DiskReport]| {
             let space = HoldSpace::new(Some(1 << 30), 3, reports.iter().copied());
-            feed_hold::oldest_needed(&applied, None, space).map(Revision::get)
+            oldest_needed(&applied, None, space).map(Revision::get)
         };
         let roomy = DiskReport::UNKNOWN;
         let tight = DiskReport { spare: 10_000, ..roomy };

@@ -6,10 +6,7 @@
 //! A lease never expires before its full TTL has passed since its grant, renewal or last acknowledged keep-alive. A new
 //! leader restarts every TTL. Time during which the leader was paused does not count.
 
-mod backlog;
-mod expiry;
 mod messages;
-mod remaining;
 mod rounds;
 #[cfg(test)]
 mod tests;
@@ -35,8 +32,8 @@ use crate::node::peer_call::Address as _;
 use crate::raft::{Leader, RaftNode, bulk_pause};
 use crate::rate_limit::RetryGate;
 use crate::state::command::Operation;
-use crate::state::{Expiry, Lease};
-use crate::storage;
+use crate::state::{Expiry, Lease, StateView};
+use crate::storage::{self, Error};
 use crate::transport::Transport;
 use crate::types::{ClusterId, InternalRevision, LeaseId, Term};
 
@@ -485,5 +482,110 @@ impl LeaseManager {
                 Ok(Some(_)) | Err(_) => table.retry_expiry(lease, clock::now()),
             }
         }
+    }
+}
+
+/// The number of changes applied to the lease table before the task yields.
+const STEP_CHANGES: usize = 4_096;
+
+/// Catches up with many lease changes without blocking the serving thread.
+///
+/// One range delete can end 100,000 leases. The lease table's internal revision advances only once all changes are in
+/// it, so cancelling the caller is safe.
+impl LeaseManager {
+    /// Applies a large backlog of lease changes in steps, so that `LeaseTable::catch_up` has few to read under the
+    /// lock. Disk errors are ignored here, because `catch_up` reports them.
+    async fn reduce_backlog(&self) {
+        if self.backlog_start().is_none() {
+            return;
+        }
+        let _only_one = self.reducing_backlog.lock().await;
+        let Some((term, after)) = self.backlog_start() else { return };
+        let reader = self.raft.reader();
+        let to = reader.internal_revision();
+        let changes = host::blocking(move || reader.lease_changes(after, to)).await;
+        let Some(Ok(changes)) = resume_panic(changes) else { return };
+        let mut steps = changes.chunks(STEP_CHANGES);
+        loop {
+            {
+                let mut table = self.table.lock();
+                if (table.term, table.internal_revision) != (Some(term), after) {
+                    return;
+                }
+                let Some(step) = steps.next() else {
+                    table.internal_revision = to;
+                    return;
+                };
+                table.apply_changes(step, clock::now());
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// The term and the internal revision of the lease table, if many internal records have changed since.
+    fn backlog_start(&self) -> Option<(Term, InternalRevision)> {
+        let table = self.table.lock();
+        let term = table.term?;
+        self.raft.reader().has_many_internal_changes(table.internal_revision).then_some((term, table.internal_revision))
+    }
+}
+
+/// A batch of revocations is full once its leases have this many keys in total.
+const KEYS_TOGETHER: usize = 1_000;
+
+/// How many leases from the start of `leases` fit in one batch of revocations. Blocks on the disk.
+fn count_together(view: &StateView, leases: &[LeaseId]) -> Result<usize, Error> {
+    let mut keys = 0;
+    for (before, id) in leases.iter().enumerate() {
+        if keys >= KEYS_TOGETHER {
+            return Ok(before);
+        }
+        if let Some(lease) = view.lease(*id)? {
+            keys += view.lease_keys(*id, &lease, KEYS_TOGETHER)?.len();
+        }
+    }
+    Ok(leases.len())
+}
+
+/// Divides expired leases into commands.
+///
+/// Each lease has its own command, and so its own revision, as in etcd. The commands are proposed together and may
+/// share a log entry, so their total number of keys is limited.
+impl LeaseManager {
+    /// The expired leases that are revoked in one batch. The caller retries the others.
+    async fn expiry_batch(&self, leases: &[LeaseId]) -> Vec<LeaseId> {
+        let mut batch = leases.to_vec();
+        if batch.len() > 1 {
+            let reader = self.raft.reader();
+            let all = batch.clone();
+            let together = host::blocking(move || count_together(&reader.view(), &all)).await;
+            // A disk error is ignored here, because applying the command will report it.
+            batch.truncate(resume_panic(together).and_then(Result::ok).unwrap_or(1));
+        }
+        batch
+    }
+}
+
+/// The remaining time of many leases at once, for listings.
+///
+/// The leader does not confirm its leadership for this. The times are for display, and nothing may rely on them.
+impl LeaseManager {
+    /// The remaining time of each lease that has a timer; `None` unless this node runs the timers.
+    pub(in crate::node) async fn remaining_times(&self, leases: &[LeaseId]) -> Option<Vec<Option<Duration>>> {
+        if !self.raft.leads() {
+            return None;
+        }
+        self.reduce_backlog().await;
+        let mut table = self.table.lock();
+        let now = clock::now();
+        if !self.raft.leads() || table.term != Some(self.raft.term()) {
+            return None;
+        }
+        table.catch_up(&self.raft, now).ok()?;
+        let left = |timer: &LeaseTimer| match timer.is_expiring {
+            true => Duration::ZERO,
+            false => timer.expires_at.saturating_duration_since(now),
+        };
+        Some(leases.iter().map(|id| table.running.get(id).map(left)).collect())
     }
 }

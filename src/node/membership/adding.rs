@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::admission::{self, Applicant, Requester, Rules};
 use super::conflict::was_removed;
 use super::plan::{Plan, entry_to_resume, former_ids, has_leftover_replaces, rejoin_role, resolve, waiting_for};
-use super::{ChangeOptions, MemberError, MemberPatch, MemberRef, Membership, NewMember};
+use super::{ChangeOptions, ChangeOutcome, MemberError, MemberPatch, MemberRef, Membership, NewMember, outcome_of};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::known_level;
 use crate::node::cluster::profile::Profile;
@@ -21,7 +21,7 @@ use crate::node::datadir::directory::Identity;
 use crate::node::lifecycle::bootstrap::{self, Request, Response, UNEXPECTED};
 use crate::raft::{FormerMembers, Roster};
 use crate::types::limits::FIRST_IDS;
-use crate::types::{Member, NodeId};
+use crate::types::{DesiredRole, Member, NodeId};
 
 /// The timeout for asking a node which format level it supports.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -324,6 +324,72 @@ impl Membership {
         Err(MemberError::Conflict(format!(
             "member {id} does not answer at {new}: {found}; nothing was changed. Start it there first"
         )))
+    }
+}
+
+/// Members that are added before their node runs, as etcd's clients do it. On the leader.
+///
+/// An unstarted member has an id, a peer address and a placeholder name. It never votes, so no quorum depends on it.
+/// The first empty node that joins from its address becomes that member, in the role that it was added with.
+///
+/// The node's name is committed before the node gets the id, so no two nodes ever get one id. If the leader fails in
+/// between, the node's next request replaces the member under a new id, as after a loss of data.
+impl Membership {
+    /// Plans the addition of an unstarted member, and reserves its id.
+    pub(super) async fn add_unstarted(
+        &self,
+        roster: &Roster,
+        new: &NewMember,
+        options: ChangeOptions,
+        deadline: Instant,
+    ) -> Result<(Option<NodeId>, Plan), MemberError> {
+        let wish = if new.votes { DesiredRole::Vote { replaces: None } } else { DesiredRole::Stay };
+        let plan = |id| Plan::adding(roster, id, Member::unstarted(id, new.peer_addr.clone(), wish), &[].into());
+        let preview = plan(NO_ID)?;
+        if options.dry_run {
+            return Ok((None, preview));
+        }
+        let id = id_of(self.raft().fresh_index(deadline).await?);
+        Ok((Some(id), plan(id)?))
+    }
+
+    /// Makes a node the unstarted member `id`.
+    pub(super) async fn start_member(
+        &self,
+        roster: &Roster,
+        id: NodeId,
+        new: &NewMember,
+        probed: ProbedNode,
+        options: ChangeOptions,
+        deadline: Instant,
+    ) -> Result<ChangeOutcome, MemberError> {
+        let ProbedNode::Empty(theirs) = probed else {
+            return Err(MemberError::Conflict(format!(
+                "{} is the address of the unstarted member {id}, but {} already has an id; nothing was changed. Give it \
+                 an empty directory, or remove that member",
+                new.peer_addr, new.name
+            )));
+        };
+        self.check_level(new).await?;
+        let unstarted = &roster.members[&id];
+        let member = Member {
+            name: new.name.clone(),
+            client_url: new.client_url.clone().unwrap_or(theirs.client_url),
+            zone: new.zone.clone().unwrap_or(theirs.zone),
+            priority: new.priority.unwrap_or(unstarted.priority),
+            ..unstarted.clone()
+        };
+        let plan = Plan::starting(roster, id, member)?;
+        let mut reachable = self.reachable(roster, &plan);
+        reachable.insert(id);
+        let mut outcome = outcome_of(roster, &plan, Some(id), &reachable);
+        if !options.dry_run {
+            self.raft().change_members(roster.position, plan.members, plan.voters, deadline).await?;
+            outcome.position = self.raft().roster().position;
+            self.assign_id(new, id).await.map_err(|error| MemberError::Unknown(error.to_string()))?;
+            tracing::info!(name = new.name, id = id.get(), "an unstarted member has joined");
+        }
+        Ok(outcome)
     }
 }
 

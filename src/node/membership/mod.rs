@@ -17,14 +17,11 @@ mod address_change;
 mod admission;
 mod conflict;
 mod joining;
-mod own_entry;
 mod plan;
-mod quorums;
 mod reachability;
 mod reconciler;
 mod removal;
 mod steps;
-mod unstarted;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,9 +36,8 @@ use self::admission::Requester;
 use self::conflict::other_cluster;
 pub use self::joining::Join;
 pub(super) use self::joining::{JoinError, join, join_once};
-pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember};
+pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
 use self::plan::{Plan, Refusal};
-pub use self::quorums::{Quorums, ZoneQuorum};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
@@ -233,7 +229,7 @@ impl Membership {
         let follows_settings = context.options.follows_settings;
         let inputs = (self.raft().clone(), local.clone(), stopping.clone());
         tasks.spawn(Task::restarting("own membership", inputs, move |(raft, local, stopping)| {
-            own_entry::follow_own_entry(cluster, raft, local, follows_settings, stopping)
+            address_change::follow_own_entry(cluster, raft, local, follows_settings, stopping)
         }));
         let inputs = (self.clone(), local.member().clone(), removal.clone(), stopping.clone());
         tasks.spawn(Task::restarting("own removal", inputs, |(membership, me, removal, stopping)| {

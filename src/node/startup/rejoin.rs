@@ -22,7 +22,7 @@ use super::start_error::StartError;
 use crate::node::context::Context;
 use crate::node::datadir::directory::Identity;
 use crate::node::datadir::last_members::LastMembers;
-use crate::node::datadir::{cleanup, quarantine};
+use crate::node::datadir::quarantine;
 use crate::node::lifecycle::config::{NodeConfig, Origin};
 use crate::node::membership::{self, Join};
 use crate::types::ClusterId;
@@ -68,7 +68,7 @@ pub(super) async fn rejoin(context: &Context, config: &NodeConfig, lost: StartEr
     context.local.begin_rejoin(cluster);
     match membership::join(&context.local, &context.transport, &requests, Some(REJOIN_TIMEOUT)).await {
         Ok(()) => {
-            cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
+            quarantine::remove_quarantined_state(&context.tasks, &config.data_dir);
             Ok(())
         }
         Err(error) => refused(lost, error.to_string()),

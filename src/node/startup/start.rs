@@ -13,20 +13,17 @@ use super::{Startup, lockout};
 use crate::audit::AuditLog;
 use crate::host::data_files::VERIFY;
 use crate::host::tasks::Task;
-use crate::node::DirectoryError;
-use crate::node::Node;
 use crate::node::alarms::AlarmChecks;
 use crate::node::archiving::{Archiving, ConfiguredArchives, DataProfile, Directories};
-use crate::node::changes::CACHE_BYTES_DEFAULT;
-use crate::node::changes::Changes;
+use crate::node::changes::{CACHE_BYTES_DEFAULT, Changes};
 use crate::node::cluster::format_level;
 use crate::node::cluster::leader_transfer::Transfers;
 use crate::node::cluster::monitor::Monitor;
 use crate::node::cluster::neighbours::Neighbours;
 use crate::node::cluster::resumption_check::ResumptionCheck;
 use crate::node::cluster::view::ViewHandler;
-use crate::node::datadir::cleanup;
 use crate::node::datadir::directory::Identity;
+use crate::node::datadir::quarantine;
 use crate::node::events::observer;
 use crate::node::kv::key_count;
 use crate::node::kv::leases::LeaseManager;
@@ -38,6 +35,7 @@ use crate::node::peer_rpc::RunningHandlers;
 use crate::node::trends::sampler::{Sampler, SamplerParts};
 use crate::node::verify::Verifier;
 use crate::node::witness_stores::StoreOpener;
+use crate::node::{DirectoryError, Node};
 use crate::raft::RaftNode;
 use crate::telemetry::Metrics;
 use crate::transport::Transport;
@@ -85,7 +83,7 @@ impl Node {
         let context = &self.0.context;
         let startup = Startup { context, config, raft_runtime: context.options.raft_runtime.as_ref() };
         Box::pin(startup.refuse_outdated_quorum()).await?;
-        cleanup::remove_quarantined_state(&context.tasks, &config.data_dir);
+        quarantine::remove_quarantined_state(&context.tasks, &config.data_dir);
         let peers = &context.search.settings.peers;
         let neighbours = Neighbours {
             context: self.0.context.clone(),
@@ -221,7 +219,7 @@ impl Node {
         let data_dir = &config.data_dir;
         let context = &parts.context;
         let tasks = &parts.context.tasks;
-        cleanup::prune_quarantine(tasks, data_dir, raft);
+        quarantine::prune_quarantine(tasks, data_dir, raft);
         metrics.register(|registry| registry.register_collector(Box::new(QuarantineCollector(data_dir.clone()))));
         let check = ResumptionCheck { context: context.clone(), prober: parts.prober.clone(), raft: raft.clone() };
         tasks.spawn_until_stopped(Task::restarting("resumption check", check, ResumptionCheck::run));

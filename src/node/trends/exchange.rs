@@ -13,8 +13,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::series::{self, POINTS_MAX, Sample};
-use super::{STEP, Trends};
+use super::{POINTS_MAX, STEP, Sample, Trends};
 use crate::clock::{self, Instant};
 use crate::node::cluster::probes::{PeerLatency, Prober};
 use crate::node::context::Context;
@@ -110,7 +109,7 @@ impl SeriesExchange {
                 false => Self::ask(peers, id, &member.peer_addr).await,
             };
             if let Some(report) = &mut response {
-                report.samples = series::align(&report.samples, report.age_ms, now_ms);
+                report.samples = super::align(&report.samples, report.age_ms, now_ms);
             }
             (id, member, response)
         });
@@ -167,7 +166,7 @@ mod tests {
     fn fuzzed_messages_are_read_or_refused() {
         crate::test_support::fuzz::run([SeriesRequest::encode_response(&report())], |bytes| {
             let report = SeriesRequest::decode_response(bytes).ok();
-            let grid = report.map(|report| series::align(&report.samples, report.age_ms, 1 << 40));
+            let grid = report.map(|report| crate::node::trends::align(&report.samples, report.age_ms, 1 << 40));
             grid.is_some_and(|grid| grid.len() == POINTS_MAX) | SeriesRequest::decode(bytes).is_ok()
         });
     }

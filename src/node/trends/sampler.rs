@@ -9,18 +9,16 @@ use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 use super::growth::Usage;
-use super::progress::{apply_progress, replication_progress};
 use super::requests::RequestClass;
-use super::series::{Sample, Traffic};
-use super::warnings::{Fsyncs, Observation, Warnings};
-use super::{STEP, Trends};
+use super::warnings::{Fsyncs, LogProgress, Observation, Warnings};
+use super::{STEP, Sample, Traffic, Trends};
 use crate::clock::{self, Instant};
 use crate::host::tasks::{Task, resume_panic};
 use crate::host::{self, DiskSpace};
 use crate::node::alarms::{AlarmSource, Board};
 use crate::node::cluster::probes::Prober;
 use crate::node::context::Context;
-use crate::node::datadir::free_space::fullest_disk;
+use crate::node::datadir::fullest_disk;
 use crate::node::kv::quotas;
 use crate::node::scrape::on_scrape;
 use crate::raft::{DiskUsage, RaftNode};
@@ -95,7 +93,7 @@ impl Sampler {
         let trends = self.parts.trends.clone();
         let weak = Arc::downgrade(&context);
         on_scrape(metrics, move |scrape| {
-            weak.upgrade().map_or(Ok(()), |context| super::metrics::write_metrics(scrape, &trends, &context))
+            weak.upgrade().map_or(Ok(()), |context| super::write_metrics(scrape, &trends, &context))
         });
         let inputs = (Arc::new(tokio::sync::Mutex::new(self)), context.tasks.stopping().clone());
         // A sample is not cancelled: its blocking thread must release the state store before the node has stopped.
@@ -189,6 +187,25 @@ impl Sampler {
 fn fsync_totals(raft: &RaftNode) -> Fsyncs {
     let (count, time) = raft.fsync_totals();
     Fsyncs { count, time, bytes: raft.appended_bytes() }
+}
+
+pub(super) fn apply_progress(raft: &RaftNode) -> LogProgress {
+    let committed = raft.status().committed();
+    let applied = raft.reader().applied().position;
+    let [target, reached] = [committed, applied].map(|position| position.map_or(0, |position| position.index.get()));
+    LogProgress { reached, target }
+}
+
+/// On the leader: each other member's id and name, and how far its log reaches, if that is known.
+pub(super) fn replication_progress(raft: &RaftNode) -> Vec<(NodeId, String, LogProgress)> {
+    let status = raft.status();
+    let Some(target) = status.last_log_index().filter(|_| raft.leads()) else { return Vec::new() };
+    let others = status.members().into_iter().filter(|(id, ..)| *id != raft.id());
+    others
+        .filter_map(|(id, member, _)| {
+            Some((id, member.name, LogProgress { reached: status.matched(id)?.index.get(), target }))
+        })
+        .collect()
 }
 
 #[cfg(test)]

@@ -8,9 +8,7 @@
 
 mod alarms;
 mod check;
-mod handler;
 mod messages;
-mod metrics;
 mod repair;
 mod status;
 
@@ -21,22 +19,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::{Notify, Semaphore};
 
-pub(crate) use self::check::confirm::Confirmation;
 use self::check::confirm::Confirmer;
-pub(crate) use self::check::digest_scope::DigestScope;
-use self::handler::SLICE_READS_MAX;
-use self::messages::{Request, Response};
-use self::metrics::VerifyMetrics;
+use self::messages::{Request, Response, SLICE_READS_MAX};
 use self::repair::donor::Donor;
 use self::repair::evidence::Evidence;
-pub(super) use self::repair::evidence::check_not_quarantined;
 use self::repair::fault_record::FaultRecord;
-pub use self::status::{
-    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
-    VerifyProgress,
-};
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
 use super::peer_call::Peers;
@@ -48,6 +40,14 @@ use crate::replica::condition::{Action, Condition, Event, Finding};
 use crate::state::LostValues;
 use crate::telemetry::Metrics;
 use crate::types::{LogIndex, NodeId};
+
+pub(crate) use self::check::confirm::Confirmation;
+pub(crate) use self::check::digest_scope::DigestScope;
+pub(super) use self::repair::evidence::check_not_quarantined;
+pub use self::status::{
+    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
+    VerifyProgress,
+};
 
 /// The first scrub starts between once and twice this long after startup, unless the interval is shorter.
 const FIRST_SCRUB_AFTER: Duration = Duration::from_mins(5);
@@ -377,4 +377,45 @@ async fn sleep_until(due: Option<Instant>) {
         Some(due) => tokio::time::sleep_until(due).await,
         None => std::future::pending().await,
     }
+}
+
+#[derive(Debug, Clone, Default)]
+struct VerifyMetrics {
+    comparisons: Counter,
+    last_comparison: Gauge,
+    differences: Counter,
+    scrubs: Counter,
+    scrub_bytes: Counter,
+    last_scrub: Gauge,
+    quarantined: Gauge,
+    repairs: Counter,
+    repaired_values: Counter,
+}
+
+impl VerifyMetrics {
+    fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help = "Comparisons of the state hash with at least one other member at an equal log position";
+        registry.register("verify_comparisons", help, metrics.comparisons.clone());
+        let help = "Unix time of the last such comparison; 0 before the first";
+        let last = metrics.last_comparison.clone();
+        registry.register_with_unit("verify_last_comparison_timestamp", help, Unit::Seconds, last);
+        let help = "Differences and corrupt files that verification found on this node";
+        registry.register("verify_differences", help, metrics.differences.clone());
+        registry.register("verify_scrubs", "Scrubs that this node has finished", metrics.scrubs.clone());
+        registry.register_with_unit("verify_scrub", "Bytes read by scrubs", Unit::Bytes, metrics.scrub_bytes.clone());
+        let help = "Unix time at which the last scrub finished; 0 before the first";
+        registry.register_with_unit("verify_last_scrub_timestamp", help, Unit::Seconds, metrics.last_scrub.clone());
+        let help = "1 while this replica is quarantined and serves nothing";
+        registry.register("verify_quarantined", help, metrics.quarantined.clone());
+        registry.register("verify_repairs", "Times this replica was refilled", metrics.repairs.clone());
+        let help = "Corrupt values that this replica has rewritten from an intact copy";
+        registry.register("verify_repaired_values", help, metrics.repaired_values.clone());
+        metrics
+    }
+}
+
+/// Sets a gauge to the present Unix time in seconds.
+fn stamp(gauge: &Gauge) {
+    gauge.set(i64::try_from(clock::wall().get() / 1_000).unwrap_or(i64::MAX));
 }

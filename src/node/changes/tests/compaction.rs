@@ -3,8 +3,8 @@
 use futures::FutureExt;
 use tokio::time::sleep;
 
-use super::super::retention::LAG_MAX;
 use super::*;
+use crate::node::changes::LAG_MAX;
 
 impl Source {
     fn start(&self) -> Changes {

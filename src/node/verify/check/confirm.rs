@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use super::compare;
 use super::digest_scope::DigestScope;
-use super::verdict;
 use crate::clock::{self, Instant};
 use crate::node::verify::messages::{Request, Response};
 use crate::node::verify::{ScrubSpeed, Verifier};
@@ -125,7 +125,7 @@ impl Verifier {
             if agrees != Some(true) {
                 differing.extend(agrees.map(|_| id));
                 ask_all.cancel();
-            } else if equal.insert(id) && verdict::is_majority(&roster, &equal) {
+            } else if equal.insert(id) && compare::is_majority(&roster, &equal) {
                 *self.confirmer.confirmed_by.lock() = equal;
                 return (Confirmation::Confirmed, differing);
             }

@@ -1,7 +1,6 @@
 //! Finds faults in this replica.
 //!
-//! - `compare` compares the state hash with the other members' at equal log positions, and `verdict` decides who is
-//!   outvoted.
+//! - `compare` compares the state hash with the other members' at equal log positions, and decides who is outvoted.
 //! - `scrub` rereads the disk. It checks the records against the state hash, and compares the index of keys.
 //! - `slices` narrows a difference down to key ranges.
 //! - `confirm` has a majority confirm data before it leaves the cluster.
@@ -11,4 +10,3 @@ pub(super) mod confirm;
 pub(super) mod digest_scope;
 mod scrub;
 mod slices;
-pub(super) mod verdict;

@@ -13,13 +13,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::compare;
 use super::slices::{RETRIES, retry_pause};
-use super::verdict;
 use crate::clock;
 use crate::host::{self, page_cache};
+use crate::node::verify;
 use crate::node::verify::alarms::describe_lost;
 use crate::node::verify::messages::{Request, Response};
-use crate::node::verify::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase, metrics};
+use crate::node::verify::{ScrubResult, ScrubSpeed, ScrubSummary, Verifier, VerifyPhase};
 use crate::raft::SnapshotHandle;
 use crate::rate_limit::ByteRateLimiter;
 use crate::replica::condition::{Event, Finding};
@@ -158,7 +159,7 @@ impl Verifier {
         let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         tracing::info!(records, bytes, duration_ms, ?result, "scrub finished");
         self.metrics.scrubs.inc();
-        metrics::stamp(&self.metrics.last_scrub);
+        verify::stamp(&self.metrics.last_scrub);
         self.state().last_scrub =
             Some(ScrubSummary { finished_at: clock::wall(), duration_ms, records, bytes, result });
     }
@@ -322,7 +323,7 @@ impl Scrub<'_> {
             start = if let Slice::Keys { end, .. } = mine.covered { end } else { None };
         }
         members.insert(verifier.raft.id());
-        self.are_keys_confirmed = verdict::is_majority(&verifier.raft.roster(), &members);
+        self.are_keys_confirmed = compare::is_majority(&verifier.raft.roster(), &members);
         if skipped.is_empty() {
             return Ok(());
         }
@@ -370,10 +371,10 @@ impl Scrub<'_> {
     /// with this replica.
     fn judge_slice(&self, mine: &SliceContents, answers: Vec<(NodeId, u128)>) -> Result<Vec<NodeId>, Fault> {
         let raft = &self.verifier.raft;
-        let mut groups = verdict::groups(answers);
+        let mut groups = compare::groups(answers);
         let mut supporters = groups.remove(&mine.digest()).unwrap_or_default();
         supporters.insert(raft.id());
-        if groups.is_empty() || verdict::is_majority(&raft.roster(), &supporters) {
+        if groups.is_empty() || compare::is_majority(&raft.roster(), &supporters) {
             return Ok(groups.into_values().flatten().collect());
         }
         let opposed = groups.into_values().max_by_key(BTreeSet::len).unwrap_or_default();

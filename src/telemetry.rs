@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
-use prometheus_client::encoding::{EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 use tracing_subscriber::field::RecordFields;
@@ -37,21 +36,6 @@ const LATENCY_BUCKETS: [f64; 17] = [
     10.0,
 ];
 
-/// The bucket bounds of every size histogram, in bytes: powers of four from 64 B to 64 MiB.
-const SIZE_BUCKETS: [f64; 11] = [
-    64.0,
-    256.0,
-    1_024.0,
-    4_096.0,
-    16_384.0,
-    65_536.0,
-    262_144.0,
-    1_048_576.0,
-    4_194_304.0,
-    16_777_216.0,
-    67_108_864.0,
-];
-
 /// The upper bounds of every histogram of counts: entries in a batch, commands in a round.
 const COUNT_BUCKETS: [f64; 13] =
     [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1_024.0, 4_096.0, 16_384.0];
@@ -61,36 +45,9 @@ pub fn latency_buckets() -> impl Iterator<Item = f64> {
     LATENCY_BUCKETS.into_iter()
 }
 
-/// The buckets of size histograms, in bytes: 64 B to 64 MiB.
-pub fn size_buckets() -> impl Iterator<Item = f64> {
-    SIZE_BUCKETS.into_iter()
-}
-
 /// The buckets of count histograms: 1 to 16,384.
 pub fn count_buckets() -> impl Iterator<Item = f64> {
     COUNT_BUCKETS.into_iter()
-}
-
-/// An escaped label value. prometheus-client 0.24 does not escape label values, so one quotation mark in a member's
-/// address would make a scraper reject the whole response.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct LabelText(String);
-
-impl LabelText {
-    /// The label value for `text`.
-    #[must_use]
-    pub fn new(text: &str) -> Self {
-        if !text.contains(['\\', '"', '\n']) {
-            return Self(text.to_owned());
-        }
-        Self(text.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n"))
-    }
-}
-
-impl EncodeLabelValue for LabelText {
-    fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), fmt::Error> {
-        self.0.as_str().encode(encoder)
-    }
 }
 
 /// The format of log lines.
@@ -129,21 +86,13 @@ pub enum TelemetryError {
 }
 
 /// Sends the process's logs to standard error. The filter is `RUST_LOG` if set, and otherwise `default_directive`, such
-/// as `info,quorate::raft=debug`. Colours are used only on a terminal, and not if `NO_COLOR` is set.
+/// as `info,quorate::raft=debug`. Colours are used only on a terminal, and not if `NO_COLOR` is set. etcd mode gives its
+/// list of `stderr`, `stdout` and paths, and gets etcd's JSON keys too.
 ///
 /// # Errors
 /// [`TelemetryError`] if the filter is invalid, or logging is already initialized.
-pub fn init(format: LogFormat, default_directive: &str) -> Result<(), TelemetryError> {
-    init_with_outputs(format, default_directive, None)
-}
-
-/// Like [`init`]. etcd mode gives its list of `stderr`, `stdout` and paths, and gets etcd's JSON keys too.
 #[expect(clippy::disallowed_methods, reason = "only this function reads the logging variables")]
-pub(crate) fn init_with_outputs(
-    format: LogFormat,
-    default_directive: &str,
-    etcd_outputs: Option<&[String]>,
-) -> Result<(), TelemetryError> {
+pub fn init(format: LogFormat, default_directive: &str, etcd_outputs: Option<&[String]>) -> Result<(), TelemetryError> {
     let outputs = etcd_outputs.unwrap_or_default();
     let filter = filter(std::env::var(EnvFilter::DEFAULT_ENV).ok(), default_directive)?;
     let colours = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());

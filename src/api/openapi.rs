@@ -267,6 +267,17 @@ mod tests {
     }
 
     #[test]
+    fn inlined_enums_become_named_schemas() {
+        let document = document();
+        let schemas = &document["components"]["schemas"];
+        for (name, first) in
+            [("CompareOperator", "=="), ("CompareTarget", "value"), ("SortOrder", "asc"), ("SortTarget", "key")]
+        {
+            assert_eq!(schemas[name]["enum"][0], first, "{name}");
+        }
+    }
+
+    #[test]
     fn variants_are_titled_after_their_tags() {
         let document = document();
         let schemas = &document["components"]["schemas"];

@@ -33,6 +33,5 @@ pub(super) fn init_logs(
         LogFormat::Text => telemetry::LogFormat::Text,
         LogFormat::Json => telemetry::LogFormat::Json,
     };
-    telemetry::init_with_outputs(format, default_directive, etcd_outputs)
-        .map_err(|error| Error::usage(error.to_string()))
+    telemetry::init(format, default_directive, etcd_outputs).map_err(|error| Error::usage(error.to_string()))
 }

@@ -93,9 +93,10 @@ impl Visibility {
 
     /// Drops the series of hidden quotas, and merges their alarms into one series per alarm name.
     fn redact_metrics(&self, text: String) -> String {
-        if matches!(self, Self::All) {
-            return text;
-        }
+        let Self::Limited { quotas } = self else { return text };
+        // The text format escapes these characters of a label.
+        let readable: BTreeSet<_> =
+            quotas.iter().map(|label| label.replace('\\', r"\\").replace('"', "\\\"")).collect();
         let mut visible = String::with_capacity(text.len());
         let mut merged = BTreeSet::new();
         for line in text.split_inclusive('\n') {
@@ -105,7 +106,7 @@ impl Visibility {
             // The quota's label comes last in the line, so its value ends at the closing brace.
             let parts = line.split_once(label).and_then(|(start, rest)| Some((start, rest.rsplit_once("\"}")?)));
             match parts {
-                Some((start, (quota, value))) if !self.shows_quota(quota) => {
+                Some((start, (quota, value))) if !readable.contains(quota) => {
                     if is_quota_alarm && merged.insert(start) {
                         visible.extend([start, label, HIDDEN_SUBJECT, "\"}", value]);
                     }
@@ -399,6 +400,24 @@ mod tests {
             "# EOF\n",
         );
         assert_eq!(limited().redact_metrics(text.to_owned()), expected);
+    }
+
+    #[test]
+    fn a_quota_whose_label_is_escaped_is_not_mistaken_for_another() {
+        use prometheus_client::metrics::family::Family;
+        use prometheus_client::metrics::gauge::Gauge;
+
+        // The escaped label of the first prefix is the label of the second.
+        let [hidden, own] = [&b"a\""[..], b"a\\\""].map(quota_label);
+        let used = Family::<[(&str, String); 1], Gauge>::default();
+        used.get_or_create(&[("prefix", hidden)]).set(1);
+        used.get_or_create(&[("prefix", own.clone())]).set(2);
+        let mut registry = prometheus_client::registry::Registry::default();
+        registry.register("used", "", used);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        let visible = Visibility::Limited { quotas: BTreeSet::from([own]) }.redact_metrics(text);
+        assert!(visible.contains("\"} 2\n") && !visible.contains("\"} 1\n"), "{visible}");
     }
 
     #[test]

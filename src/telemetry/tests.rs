@@ -153,7 +153,6 @@ fn buckets_ascend_between_their_documented_bounds() {
         (buckets[0], buckets[buckets.len() - 1])
     };
     assert_eq!(ends(latency_buckets().collect()), (50e-6, 10.0));
-    assert_eq!(ends(size_buckets().collect()), (64.0, f64::from(64 * 1024 * 1024)));
     assert_eq!(ends(count_buckets().collect()), (1.0, 16_384.0));
 }
 
@@ -176,14 +175,14 @@ fn an_invalid_filter_is_quoted_in_the_error() {
 #[test]
 fn initializing_logging_twice_is_an_error() {
     // Another test of this process may have been first; that does not matter to the second call here.
-    let _ = init(LogFormat::Json, "off");
-    assert!(matches!(init(LogFormat::Text, "off"), Err(TelemetryError::Twice(_))));
+    let _ = init(LogFormat::Json, "off", None);
+    assert!(matches!(init(LogFormat::Text, "off", None), Err(TelemetryError::Twice(_))));
 }
 
 #[test]
 fn label_values_are_escaped() {
     let metrics = Metrics::new();
-    let odd = vec![("peer", LabelText::new("a\\b\"c\nd")), ("plain", LabelText::new("[::1]:7000"))];
+    let odd = vec![("peer", "a\\b\"c\nd"), ("plain", "[::1]:7000")];
     metrics.register(|registry| registry.register("odd", "An example", Info::new(odd)));
     let expected = r#"quorate_odd_info{peer="a\\b\"c\nd",plain="[::1]:7000"} 1"#;
     assert!(metrics.encode().lines().any(|line| line == expected), "{}", metrics.encode());

@@ -17,7 +17,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use super::{CallError, Channel};
 use crate::net::GaugeGuard;
-use crate::telemetry::{LabelText, latency_buckets};
+use crate::telemetry::latency_buckets;
 
 impl EncodeLabelValue for Channel {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), fmt::Error> {
@@ -28,20 +28,20 @@ impl EncodeLabelValue for Channel {
 /// One peer's traffic of one kind.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerChannelLabels {
-    peer: LabelText,
+    peer: String,
     channel: Channel,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ErrorLabels {
-    peer: LabelText,
+    peer: String,
     channel: Channel,
     error: &'static str,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct PeerLabels {
-    peer: LabelText,
+    peer: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -139,9 +139,8 @@ impl TransportMetrics {
 
     /// The series of one peer and channel.
     pub(super) fn pool(&self, peer: &str, channel: Channel) -> ChannelMetrics {
-        let labels = PeerChannelLabels { peer: LabelText::new(peer), channel };
-        let error =
-            |error| self.errors.get_or_create_owned(&ErrorLabels { peer: LabelText::new(peer), channel, error });
+        let labels = PeerChannelLabels { peer: peer.to_owned(), channel };
+        let error = |error| self.errors.get_or_create_owned(&ErrorLabels { peer: peer.to_owned(), channel, error });
         ChannelMetrics {
             calls: self.calls.get_or_create_owned(&labels),
             unreachable: error(UNREACHABLE),
@@ -156,21 +155,21 @@ impl TransportMetrics {
 
     /// The gauge of one peer's round-trip time.
     pub(super) fn round_trip(&self, peer: &str) -> RoundTripGauge {
-        let labels = PeerLabels { peer: LabelText::new(peer) };
+        let labels = PeerLabels { peer: peer.to_owned() };
         RoundTripGauge { family: self.round_trip.clone(), labels, gauge: OnceLock::new() }
     }
 
     /// Removes all series of a peer.
     pub(super) fn forget(&self, peer: &str) {
-        self.round_trip.remove(&PeerLabels { peer: LabelText::new(peer) });
+        self.round_trip.remove(&PeerLabels { peer: peer.to_owned() });
         for channel in Channel::ALL {
-            let labels = PeerChannelLabels { peer: LabelText::new(peer), channel };
+            let labels = PeerChannelLabels { peer: peer.to_owned(), channel };
             for family in [&self.calls, &self.connects, &self.sent, &self.received] {
                 family.remove(&labels);
             }
             self.duration.remove(&labels);
             for error in [UNREACHABLE, NO_ANSWER, TOO_LARGE] {
-                self.errors.remove(&ErrorLabels { peer: LabelText::new(peer), channel, error });
+                self.errors.remove(&ErrorLabels { peer: peer.to_owned(), channel, error });
             }
         }
     }

@@ -174,7 +174,7 @@ async fn get(node: &Node, name: &str, consistency: Consistency) -> Option<String
 }
 
 fn logs() {
-    let _ = quorate::internals::telemetry::init(quorate::internals::telemetry::LogFormat::Text, "info");
+    let _ = quorate::internals::telemetry::init(quorate::internals::telemetry::LogFormat::Text, "info", None);
 }
 
 #[apply(concurrent_test!)]

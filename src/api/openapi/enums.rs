@@ -47,9 +47,9 @@ pub(super) fn describe_schemas(schemas: &mut Value) {
         ("TxnGet", "order", "SortOrder"),
         ("TxnGet", "sort", "SortTarget"),
     ] {
-        // An inlined enum is the last alternative, after `null` if the field is optional.
+        // An inlined enum is the first alternative, before `null` if the field is optional.
         let alternatives = schemas[owner]["properties"][field]["oneOf"].as_array_mut();
-        if let Some(inlined) = alternatives.and_then(|alternatives| alternatives.last_mut()) {
+        if let Some(inlined) = alternatives.and_then(|alternatives| alternatives.first_mut()) {
             let schema = std::mem::replace(inlined, reference(name));
             schemas[name] = schema;
         }

@@ -14,5 +14,5 @@ macro_rules! expose {
     };
 }
 
-expose!(api, audit, backup, cli, clock, codec, config, encryption, etcd_proto, host, latest_value, listener, node);
+expose!(api, audit, backup, cli, clock, codec, config, encryption, etcd_proto, host, latest_value, node);
 expose!(raft, state, storage, sync, telemetry, tls, transport, workload);

@@ -1,4 +1,4 @@
-//! The path of a request through the HTTP front end: routing, admission, its handler, audit, metrics and the log.
+//! The path of a request through the HTTP front end: routing, admission, its handler, and its end in the service.
 //!
 //! Every request gets a response and is counted, even if its handler panics.
 
@@ -10,23 +10,25 @@ use axum::extract::Request;
 use axum::response::Response;
 use axum::routing::any;
 use futures::FutureExt;
-use http::Method;
 use http::request::Parts;
+use http::{HeaderName, HeaderValue, Method};
 use tower::ServiceExt;
 
-use super::admin::audit;
 use super::context::Api;
 use super::monitoring::ops;
+use super::outcome::{self, HttpOutcome};
 use super::request::call::Call;
 use super::request::path::KEY_PREFIX;
 use super::request::{credentials, guard};
-use super::request_log;
 use super::response::problem::{Failure, HttpError};
 use super::routes::Route;
 use crate::clock::{self, Instant};
 use crate::net::{ClientConnection, GaugeGuard, Trust};
-use crate::service::{Credentials, LockError, OverloadReason, Sender, ServiceError};
+use crate::node::Protocol;
+use crate::service::{Credentials, OpenRequest, OverloadReason, RequestKind, Sender, TimedRequest, TraceParent};
 use crate::telemetry::stages::{self, Stage};
+
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
 /// The HTTP front end as the listener sees it.
 #[derive(Clone)]
@@ -60,7 +62,7 @@ impl FrontEnd {
     /// Where a request in HTTP comes from, for protected mode.
     pub(crate) fn sender(trust: Trust, head: &Parts) -> Sender<'_> {
         let authority = || head.uri.authority().map(|authority| authority.as_str().as_bytes());
-        Sender::of_http(trust, head.headers.get(http::header::HOST).map(http::HeaderValue::as_bytes).or_else(authority))
+        Sender::of_http(trust, head.headers.get(http::header::HOST).map(HeaderValue::as_bytes).or_else(authority))
     }
 
     /// Serves a request from `client`.
@@ -110,6 +112,36 @@ pub fn router(api: Api) -> Router {
     router.fallback_service(to(None).with_state(()))
 }
 
+/// A request without a response yet. If it is dropped so, the client has stopped waiting.
+struct Exchange<'a> {
+    api: &'a Api,
+    route: Option<Route>,
+    call: Call,
+    request: OpenRequest,
+}
+
+impl Drop for Exchange<'_> {
+    fn drop(&mut self) {
+        let Self { api, route, call, request } = self;
+        api.service().finish(
+            &call.caller,
+            request,
+            &HttpOutcome { api, route: *route, call, status: None, failure: None },
+        );
+    }
+}
+
+/// Describes a data request for the slow-request log. Watches and waits for a lock or an election are not timed.
+fn timed(route: Route, head: &Parts) -> Option<TimedRequest> {
+    let is_waiting = matches!(route, Route::Watch | Route::Lock | Route::Election) && head.method != Method::DELETE;
+    if is_waiting || route.kind(&head.method) != RequestKind::Data {
+        return None;
+    }
+    let method = ["GET", "PUT", "POST", "DELETE", "HEAD"].into_iter().find(|known| *known == head.method.as_str())?;
+    let traceparent = TraceParent::parse(head.headers.get_all(TRACEPARENT).iter().map(HeaderValue::as_bytes));
+    Some(TimedRequest { protocol: Protocol::Http, method, route: Some(route.template()), traceparent })
+}
+
 impl Api {
     /// Serves a request from `client`. That is `None` within this process, and `route` is for an unknown path.
     fn answer(
@@ -131,49 +163,38 @@ impl Api {
     ) -> Response {
         let trust = client.map_or(Trust::Proven, |client| client.trust);
         let client = client.map(|client| client.ip);
-        let metrics = self.metrics();
-        let _in_flight = GaugeGuard::new(metrics.in_flight.clone());
+        let service = self.service();
+        let _in_flight = GaugeGuard::new(service.metrics.in_flight.clone());
         let (head, body) = request.into_parts();
         let is_write = !matches!(head.method, Method::GET | Method::HEAD);
         let kind = route.map(|route| route.kind(&head.method));
-        let timer = route.and_then(|route| request_log::start_timer(self.service(), route, &head, client, started));
-        let mut call = Call::new(head);
-        let (caller, audit_event) = self.service().audit.begin(kind, client, || audit::request(&call, client));
-        call.caller = caller;
+        let request = OpenRequest::new(started, route.and_then(|route| timed(route, &head)));
+        let mut exchange = Exchange { api: self, route, call: Call::new(head), request };
+        let Exchange { call, request, .. } = &mut exchange;
+        call.caller = service.begin(request, kind, client, || outcome::audit_record(call, client));
         // A panic in a handler fails only its own request. The node keeps running.
-        let result = AssertUnwindSafe(self.handle(route, trust, &mut call, body)).catch_unwind().await;
+        let result = AssertUnwindSafe(self.handle(route, trust, call, body)).catch_unwind().await;
         let result = result.unwrap_or_else(|_| {
             let what = "the request handler panicked; see the log of this node".to_owned();
             Err(if is_write { HttpError::InternalInWrite(what) } else { HttpError::Internal(what) }.into())
         });
         call.permit = None;
-        let finished = call.finish(self, result);
-        if let Some(pending) = audit::end(self, audit_event, &finished, client) {
-            Box::pin(pending.finish()).await;
-        }
-        let took = clock::now().saturating_duration_since(started);
-        if let Some(Failure::Service(error) | Failure::Lock(LockError::Service(error))) = &finished.failure
-            && let ServiceError::Busy(what) = error
-        {
-            metrics.refused(*what);
-        }
-        if let Some(timer) = timer {
-            request_log::finish_timer(timer, &finished, took);
-        }
-        metrics.answered(route.map(|route| route as usize), finished.method(), finished.response.status(), took);
-        request_log::log(self.log_throttle(), route, finished, took)
+        let (response, failure) = call.finish(self, result);
+        let outcome =
+            HttpOutcome { api: self, route, call, status: Some(response.status()), failure: failure.as_ref() };
+        service.finish_before_response(&call.caller, request, &outcome).await;
+        response
     }
 
     /// Rejects a request without routing it.
     fn refuse(&self, request: Request, why: Failure) -> Response {
-        let started = clock::now();
-        if let Failure::Service(ServiceError::Busy(what)) = &why {
-            self.metrics().refused(*what);
-        }
-        let finished = Call::new(request.into_parts().0).finish(self, Err(why));
-        let took = clock::now().saturating_duration_since(started);
-        self.metrics().answered(None, finished.method(), finished.response.status(), took);
-        request_log::log(self.log_throttle(), None, finished, took)
+        let mut open = OpenRequest::new(clock::now(), None);
+        let mut call = Call::new(request.into_parts().0);
+        let (response, failure) = call.finish(self, Err(why));
+        let status = Some(response.status());
+        let outcome = HttpOutcome { api: self, route: None, call: &call, status, failure: failure.as_ref() };
+        self.service().finish(&call.caller, &mut open, &outcome);
+        response
     }
 
     async fn handle(

@@ -13,7 +13,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::service::{Admission, ClientMemory, OverloadReason};
+use crate::service::{Admission, ClientMemory};
 
 /// Upper bounds of the latency histogram, in seconds.
 const SECONDS: [f64; 16] =
@@ -50,13 +50,12 @@ struct RejectedLabels {
 
 /// The metrics of the HTTP front end.
 #[derive(Debug)]
-pub struct ApiMetrics {
+pub(crate) struct ApiMetrics {
     routes: &'static [&'static str],
     requests: Family<RequestLabels, Counter>,
     /// The counters of `requests` that have been used, by route, method and status.
     handles: Vec<OnceLock<Counter>>,
     durations: Vec<Histogram>,
-    refused: [Counter; OverloadReason::ALL.len()],
     body_bytes: Gauge,
     answer_bytes: Gauge,
     write_bytes: Gauge,
@@ -65,7 +64,6 @@ pub struct ApiMetrics {
     client_bytes: Gauge,
     client_bytes_limit: Gauge,
     waiting_for_memory: Gauge,
-    pub(crate) in_flight: Gauge,
     pub(crate) connections: Gauge,
     pub(crate) rejected_total: Counter,
     pub(crate) rejected_per_ip: Counter,
@@ -90,12 +88,8 @@ impl ApiMetrics {
         );
         let rejected: Family<RejectedLabels, Counter> = Family::default();
         registry.register("connections_rejected", "connections closed by a limit, by reason", rejected.clone());
-        let in_flight = Gauge::default();
-        registry.register("requests_in_flight", "requests in flight", in_flight.clone());
         let connections = Gauge::default();
         registry.register("connections", "client connections that are open", connections.clone());
-        let refused: Family<RejectedLabels, Counter> = Family::default();
-        registry.register("requests_refused", "requests rejected because of overload, by reason", refused.clone());
         let bytes: Family<KindLabels, Gauge> = Family::default();
         registry.register("in_flight_bytes", "bytes of requests and responses in memory, by kind", bytes.clone());
         let of_kind = |kind| bytes.get_or_create_owned(&KindLabels { kind });
@@ -118,8 +112,6 @@ impl ApiMetrics {
             requests,
             handles: (0..route_count * METHODS.len() * STATUSES.len()).map(|_| OnceLock::new()).collect(),
             durations: (0..route_count).map(|index| durations.get_or_create_owned(&labels(index))).collect(),
-            refused: OverloadReason::ALL
-                .map(|what| refused.get_or_create_owned(&RejectedLabels { reason: what.label() })),
             body_bytes: of_kind("bodies"),
             answer_bytes: of_kind("answers"),
             write_bytes: of_kind("writes"),
@@ -128,7 +120,6 @@ impl ApiMetrics {
             client_bytes,
             client_bytes_limit,
             waiting_for_memory,
-            in_flight,
             connections,
             rejected_total: reason("connections_max"),
             rejected_per_ip: reason("connections_per_ip_max"),
@@ -141,11 +132,6 @@ impl ApiMetrics {
     /// Exports a series of `requests` with the value 0.
     pub(super) fn create_series(&self, route: &'static str, method: &'static str, status: u16) {
         drop(self.requests.get_or_create_owned(&RequestLabels { route, method, status }));
-    }
-
-    /// Counts a request that was rejected because of overload.
-    pub(crate) fn refused(&self, what: OverloadReason) {
-        self.refused[what as usize].inc();
     }
 
     /// Copies the current usage from admission control into the gauges.

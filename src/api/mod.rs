@@ -4,7 +4,6 @@
 //! anything changed. Policy is in `service`, JSON types are in `wire`, and connections are in `listener`.
 
 mod admin;
-mod config;
 mod context;
 mod convert;
 mod coordination;
@@ -13,25 +12,25 @@ mod keys;
 mod metrics;
 mod monitoring;
 mod openapi;
+mod outcome;
 mod request;
-mod request_log;
+
 mod response;
 mod routes;
 
-pub use config::{ApiConfig, InvalidConfig};
-pub(crate) use config::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
 pub use context::Api;
 pub(crate) use dispatch::FrontEnd;
 pub use dispatch::router;
-pub use metrics::ApiMetrics;
+pub(crate) use metrics::ApiMetrics;
 pub(crate) use monitoring::probes::ProbeFrontEnd;
 pub use openapi::openapi_json;
 #[cfg(test)]
 pub(crate) use request::body::read as read_body;
 pub(crate) use request::credentials::CertificateUser;
+pub(crate) use request::guard::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
 pub(crate) use request::origin::OverTls;
 pub(crate) use response::date::add_date;
 pub(crate) use response::raw_response::{replace_bare_response, too_many_connections};
 
 pub(crate) use crate::service::OverloadReason;
-pub use crate::service::{JwtKeys, JwtSettings, SetupSecret};
+pub use crate::service::{ApiConfig, InvalidConfig, JwtKeys, JwtSettings, SetupSecret};

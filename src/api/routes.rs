@@ -376,8 +376,7 @@ impl Route {
 
 impl ApiMetrics {
     /// Registers the metrics as `http_…`, with series for every route.
-    #[must_use]
-    pub fn register(registry: &mut Registry) -> Self {
+    pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::for_routes(registry, Route::TEMPLATES);
         // Create these series at 0. Otherwise an alert on the rate of unknown write outcomes misses the first one.
         for (route, method) in [(Route::Key, "PUT"), (Route::Key, "DELETE"), (Route::Txn, "POST")] {

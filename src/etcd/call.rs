@@ -8,7 +8,7 @@ use super::outage::LeaderWait;
 use crate::clock::Instant;
 use crate::etcd_proto::etcdserverpb::ResponseHeader;
 use crate::node::Consistency;
-use crate::service::{Access, Caller, OverloadReason, Request, RequestKind, ResponseBudget, Service, Write};
+use crate::service::{Access, Caller, Request, RequestKind, ResponseBudget, Service, Write};
 use crate::state::{KeySpan, Permission, Txn, TxnReply};
 use crate::types::Revision;
 
@@ -36,8 +36,6 @@ pub(super) struct Call {
     pub(super) value_bytes_max: usize,
     /// The memory for the response of a unary method.
     pub(super) budget: ResponseBudget,
-    /// Counts a refusal that does not end the call.
-    pub(super) count_overload: Arc<dyn Fn(OverloadReason) + Send + Sync>,
 }
 
 impl Call {

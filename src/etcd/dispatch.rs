@@ -5,7 +5,6 @@
 //! requires a leader, when there is none.
 
 use std::future::pending;
-use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,14 +15,12 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
 use http::request::Parts;
-use tonic::Code;
 
 use super::call::{Call, default_deadline};
 use super::context::FrontEndState;
 use super::error::Error;
 use super::framing::message_bytes_max;
 use super::methods::{Handler, LEASE_LIST, Messages, Method, RANGE, UnaryHandler, WATCH};
-use super::metrics::code_name;
 use super::outage::{self, LeaderWait};
 use super::outcome::{CallRecord, OpenStream};
 use super::reader::{MessageReader, Protocol};
@@ -32,7 +29,7 @@ use crate::clock::{self, Instant};
 use crate::net::{ClientConnection, GaugeGuard, Trust};
 use crate::node;
 use crate::service::{
-    Caller, Credentials, Permit, RequestKind, RequestTimer, Sender, Service, TIMEOUT_MAX, TimedRequest,
+    Caller, Credentials, OpenRequest, Permit, RequestKind, Sender, Service, TIMEOUT_MAX, TimedRequest,
 };
 use crate::telemetry::stages::{self, Stage};
 
@@ -85,9 +82,8 @@ impl Dispatcher {
     }
 
     /// Counts and logs a call that is rejected before admission.
-    pub(super) fn reject(&self, method: Option<&Method>, error: Error) -> Error {
-        self.0.metrics.count_start(method);
-        self.0.report(method, Some(&error), None);
+    pub(super) fn reject(&self, method: Option<&'static Method>, error: Error) -> Error {
+        CallRecord::new(&self.0, method, None, OpenRequest::new(clock::now(), None)).finish(Some(&error));
         error
     }
 
@@ -104,31 +100,7 @@ impl Dispatcher {
         client: ClientConnection,
     ) -> impl Future<Output = Result<Reply, Error>> {
         let started = clock::now();
-        stages::scope(Stage::Admission, started, async move {
-            let timer = self.start_timer(method, &request.head, client.ip, started);
-            let result = self.run(method, protocol, request, client, started).await;
-            if let Some(timer) = timer {
-                let (code, http_status) = result
-                    .as_ref()
-                    .map_or_else(|error| (error.code, error.http_status().as_u16()), |_| (Code::Ok, 200));
-                timer.finish(started.elapsed(), (&code_name(code), http_status), || None);
-            }
-            result
-        })
-    }
-
-    /// Starts to time a call for data, unless it is a stream or waits for other clients.
-    fn start_timer(&self, method: &Method, head: &Parts, ip: IpAddr, started: Instant) -> Option<RequestTimer<'_>> {
-        (method.kind == RequestKind::Data && !method.can_stay_open()).then(|| {
-            self.service().timers.time_request(TimedRequest {
-                protocol: node::Protocol::Grpc,
-                method: method.name(),
-                route: None,
-                client: Some(ip),
-                traceparent: metadata::traceparent(&head.headers),
-                started,
-            })
-        })
+        stages::scope(Stage::Admission, started, self.run(method, protocol, request, client, started))
     }
 
     async fn run(
@@ -139,25 +111,30 @@ impl Dispatcher {
         client: ClientConnection,
         started: Instant,
     ) -> Result<Reply, Error> {
+        // A stream, or a call that waits for other clients, is never slow.
+        let timed = (method.kind == RequestKind::Data && !method.can_stay_open()).then(|| {
+            let traceparent = metadata::traceparent(&request.head.headers);
+            TimedRequest { protocol: node::Protocol::Grpc, method: method.name(), route: None, traceparent }
+        });
+        let mut record = CallRecord::new(&self.0, Some(method), Some(client.ip), OpenRequest::new(started, timed));
         let (head, options, reader) = self
             .open(method, protocol, client.trust, request, started)
-            .map_err(|error| self.reject(Some(method), error))?;
+            .inspect_err(|error| record.finish(Some(error)))?;
         let credentials = self.credentials(&head, protocol);
-        let (mut record, mut caller) = CallRecord::begin(&self.0, method, client.ip, &credentials, started);
+        record.begin(method, client.ip, &credentials);
         let deadline = options.deadline;
         let result = {
             // Pinned first, so that the wrappers do not copy the future.
-            let handling = pin!(self.handle(&mut record, &mut caller, (head, credentials), &options, reader));
+            let handling = pin!(self.handle(method, &mut record, (head, credentials), &options, reader));
             AssertUnwindSafe(handling).catch_unwind().await
         };
-        drop(caller);
         match result.unwrap_or(Err(Error::PANICKED)) {
             Ok(HandlerReply::Stream(messages, interruption)) => {
                 Ok(Reply::Stream(Box::pin(OpenStream::new(record, messages, interruption)).await.boxed()))
             }
             Ok(HandlerReply::Unary(message)) => {
                 self.0.metrics.count_sent(message.len());
-                record.finish(None).await;
+                record.finish_before_response(None).await;
                 Ok(Reply::Unary(message))
             }
             Err(error) => {
@@ -168,7 +145,7 @@ impl Dispatcher {
                     !method.is_waiting && outage::is_unserved(&error) && self.service().monitoring.is_removed();
                 let error =
                     if is_removed { Error { cause: error.cause, ..outage::REMOVED } } else { record.adjust(error) };
-                record.finish(Some(&error)).await;
+                record.finish_before_response(Some(&error)).await;
                 Err(error)
             }
         }
@@ -183,7 +160,7 @@ impl Dispatcher {
         CallRequest { head, body }: CallRequest,
         now: Instant,
     ) -> Result<(Box<Parts>, CallOptions, MessageReader), Error> {
-        let FrontEndState { service, settings, .. } = &*self.0;
+        let service = &self.0.service;
         if method.kind == RequestKind::Data && service.monitoring.is_removed() {
             return Err(outage::REMOVED);
         }
@@ -194,12 +171,13 @@ impl Dispatcher {
             true => LeaderWait::new(now, deadline, method.kind == RequestKind::Data && !method.is_read()),
             false => LeaderWait::none(now),
         };
-        let reader = MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, settings.body_timeout);
+        let reader =
+            MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, service.config.body_timeout);
         Ok((head, CallOptions { protocol, trust, deadline, requires_leader, leader_wait }, reader))
     }
 
     fn credentials(&self, head: &Parts, protocol: Protocol) -> Credentials {
-        metadata::token(head, protocol).unwrap_or_else(|| (self.0.settings.http_credentials)(head))
+        metadata::token(head, protocol).unwrap_or_else(|| (self.0.http.credentials)(head))
     }
 
     /// The deadline of a step that starts now. The default timeout does not include the time that the request took to
@@ -211,7 +189,7 @@ impl Dispatcher {
     /// See [`LeaderWait::wait_to_retry`]. A node that stops does not wait.
     async fn wait_out_outage(&self, options: &CallOptions, error: &Error) -> bool {
         let waiting = options.leader_wait.wait_to_retry(self.service(), error);
-        Box::pin(self.0.settings.shutdown.run_until_cancelled(waiting)).await == Some(true)
+        Box::pin(self.service().shutdown.run_until_cancelled(waiting)).await == Some(true)
     }
 
     /// Admits a call. That can need the leader, for example to check a token that is not known here yet.
@@ -225,7 +203,7 @@ impl Dispatcher {
         let service = self.service();
         let sender = match options.protocol {
             Protocol::Grpc => Sender::of_grpc(options.trust),
-            Protocol::Gateway => (self.0.settings.http_sender)(options.trust, &head),
+            Protocol::Gateway => (self.0.http.sender)(options.trust, &head),
         };
         loop {
             let deadline = self.deadline(options);
@@ -245,23 +223,22 @@ impl Dispatcher {
 
     async fn handle(
         &self,
+        method: &'static Method,
         record: &mut CallRecord,
-        caller: &mut Caller,
         head: (Box<Parts>, Credentials),
         options: &CallOptions,
         mut reader: MessageReader,
     ) -> Result<HandlerReply, Error> {
-        let FrontEndState { service, settings, .. } = &*self.0;
-        let method = record.method;
+        let service = &self.0.service;
         if method.kind == RequestKind::SignIn {
             // Receive the message before admission. Otherwise one unauthenticated connection could fill the in-flight
             // limit with sign-ins whose bodies never arrive.
             Box::pin(reader.read_ahead()).await?;
         }
-        let in_flight = GaugeGuard::new(settings.in_flight.clone());
-        let permit = self.admit(method, caller, head, options).await?;
+        let in_flight = GaugeGuard::new(service.metrics.in_flight.clone());
+        let permit = self.admit(method, &mut record.caller, head, options).await?;
         let budget = service.admission().response_budget(ENCODING_FACTOR);
-        let call = || {
+        let call = |caller: &Caller| {
             Arc::new(Call {
                 service: Arc::clone(service),
                 caller: caller.clone(),
@@ -270,8 +247,7 @@ impl Dispatcher {
                 leader_wait: options.leader_wait,
                 path: method.path,
                 kind: method.kind,
-                value_bytes_max: service.etcd_config().value_bytes_limit(settings.value_bytes_max),
-                count_overload: Arc::clone(&settings.count_overload),
+                value_bytes_max: service.etcd_config().value_bytes_limit(service.config.value_bytes_max),
                 budget: budget.clone(),
             })
         };
@@ -282,7 +258,7 @@ impl Dispatcher {
                 let mut interruption = self.interruption(method, options.deadline, options.requires_leader);
                 let messages = tokio::select! {
                     biased;
-                    messages = handler(call(), requests(self.clone(), method, options.protocol, reader)) => messages?,
+                    messages = handler(call(&record.caller), requests(self.clone(), method, options.protocol, reader)) => messages?,
                     error = &mut interruption => return Err(error),
                 };
                 return Ok(HandlerReply::Stream(messages, interruption));
@@ -293,22 +269,23 @@ impl Dispatcher {
         if request.len() > service.etcd_config().request_bytes_limit() && method.path != RANGE {
             return Err(Error::REQUEST_TOO_LARGE);
         }
-        record.note_request(&request);
+        record.note_request(method.kind, &request);
         if options.deadline.is_some_and(|deadline| deadline <= clock::now()) {
             return Err(Error::DEADLINE_EXCEEDED);
         }
         if !method.is_waiting {
+            let call = || call(&record.caller);
             return self.unary(method, &**handler, &call, request, options).await.map(HandlerReply::Unary);
         }
         // It cannot run again once it has queued, so it waits out an outage first.
         if !service.monitoring.has_leader() {
-            Box::pin(settings.shutdown.run_until_cancelled(options.leader_wait.wait(service))).await;
+            Box::pin(service.shutdown.run_until_cancelled(options.leader_wait.wait(service))).await;
         }
         drop((permit, in_flight));
         reader.release();
         tokio::select! {
             biased;
-            response = handler(call(), request) => response.map(HandlerReply::Unary),
+            response = handler(call(&record.caller), request) => response.map(HandlerReply::Unary),
             // Losing the leader does not interrupt the call: that error would claim that nothing was written.
             error = self.interruption(method, options.deadline, false) => Err(error),
         }
@@ -366,7 +343,7 @@ impl Dispatcher {
             };
             tokio::select! {
                 biased;
-                () = shared.settings.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
+                () = shared.service.shutdown.cancelled(), if ends_at_shutdown => Error::STOPPED,
                 () = shared.service.monitoring.removal().cancelled(), if is_data => Error::STOPPED,
                 () = overdue => Error::DEADLINE_EXCEEDED,
                 () = shared.service.monitoring.cut_off(), if needs_leader => Error::NO_LEADER,

@@ -8,7 +8,7 @@ use http::Version;
 use http::header::{CONTENT_TYPE, ORIGIN};
 use tonic::Code;
 
-use super::context::{FrontEndState, Settings};
+use super::context::{FrontEndState, HttpIdentity};
 use super::dispatch::Dispatcher;
 use super::error::Error;
 use super::methods::Method;
@@ -22,8 +22,8 @@ use crate::service::{EventThrottle, OverloadReason, RequestKind, Service};
 pub(crate) struct FrontEnd(Dispatcher);
 
 impl FrontEnd {
-    pub(crate) fn new(service: Arc<Service>, settings: Settings, metrics: Metrics) -> Self {
-        Self(Dispatcher::new(FrontEndState { service, settings, metrics, log_throttle: EventThrottle::default() }))
+    pub(crate) fn new(service: Arc<Service>, http: HttpIdentity, metrics: Metrics) -> Self {
+        Self(Dispatcher::new(FrontEndState { service, http, metrics, log_throttle: EventThrottle::default() }))
     }
 
     /// Whether a request is a gRPC call. A request from a web page does not count as one, so the HTTP front end rejects

@@ -35,7 +35,7 @@ mod snapshot;
 mod table;
 mod watch;
 
-pub(crate) use context::Settings;
+pub(crate) use context::HttpIdentity;
 pub(crate) use front_end::FrontEnd;
 pub(crate) use metric_names::with_etcd_names;
 pub(crate) use metrics::Metrics;

@@ -246,7 +246,7 @@ impl Session {
             self.call.service.watches.add_watch(&mut self.watches, watch).await.map_err(|error| match error {
                 CreateError::DuplicateId => Refusal::Reason(DUPLICATE_ID.to_owned()),
                 CreateError::Service(ServiceError::Busy(reason)) => {
-                    (self.call.count_overload)(reason);
+                    self.call.service.metrics.count_refusal(reason);
                     Error::from(reason).into()
                 }
                 CreateError::Service(error) => Error::from(error).into(),

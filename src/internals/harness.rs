@@ -4,7 +4,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::{Api, ApiConfig, ApiMetrics, JwtKeys};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use crate::api::{Api, JwtKeys};
 use crate::config::{ConfigError, NodeSettings, ResolvedConfig};
 use crate::encryption::Keyring;
 use crate::node::{
@@ -13,6 +16,7 @@ use crate::node::{
 use crate::service::{EtcdConfig, Service, ServiceOptions};
 use crate::storage::{self, Engine, Layout, SharedCache, SledConfig};
 use crate::telemetry::Metrics;
+use crate::tls::NodeTls;
 use crate::transport::{PeerHandler, Transport};
 
 /// The settings of a simulated node that are not in its [`NodeConfig`].
@@ -43,10 +47,18 @@ pub fn node(
 
 /// The HTTP front end of a node, without listeners.
 pub fn api(node: Node, etcd: EtcdConfig, jwt: Option<JwtKeys>) -> Api {
-    let config = ApiConfig::default();
-    let options = ServiceOptions { etcd, jwt, ..ServiceOptions::default() };
-    let metrics = Metrics::new().register(ApiMetrics::register);
-    Api::with_service(Arc::new(Service::new(node, config.service(), options)), config, &[], metrics, String::new)
+    front_end(node, ServiceOptions { etcd, jwt, ..ServiceOptions::default() })
+}
+
+fn front_end(node: Node, options: ServiceOptions) -> Api {
+    Api::new(Arc::new(Service::new(node, options)), &[], &Metrics::new(), String::new)
+}
+
+/// Serves the clients of a node over TLS, until `shutdown`.
+pub async fn serve_tls(node: Node, tls: NodeTls, listener: TcpListener, shutdown: CancellationToken) {
+    let api = front_end(node, ServiceOptions { shutdown, ..ServiceOptions::default() });
+    let metrics = Metrics::new().register(crate::etcd::Metrics::register);
+    crate::listener::serve(Some(tls), listener.into(), api, metrics, Default::default()).await;
 }
 
 /// Sends a waiting node the operator's request to bootstrap with these members. Returns whether it has accepted.

@@ -13,15 +13,10 @@ mod slots;
 mod streams;
 mod unread;
 
-use std::sync::Arc;
-
 use axum::extract::Request;
 use axum::response::Response;
 use futures::FutureExt;
 use futures::future::{self, BoxFuture};
-use prometheus_client::registry::Registry;
-use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::cors::CorsOrigins;
 pub use self::probes::ProbeListener;
@@ -32,42 +27,20 @@ use crate::net::{ClientConnection, Listeners};
 use crate::tls::NodeTls;
 use crate::{console, etcd};
 
-/// Serves the API on a listener until `shutdown`, then until its requests are done or the drain timeout has passed.
-pub async fn serve(listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    serve_with(None, listener, api, shutdown).await;
-}
-
-/// Like [`serve`], with optional TLS.
-pub async fn serve_with(tls: Option<NodeTls>, listener: TcpListener, api: Api, shutdown: CancellationToken) {
-    let metrics = etcd::Metrics::register(&mut Registry::default());
-    serve_front_ends(tls, listener.into(), api, metrics, CorsOrigins::default(), shutdown).await;
-}
-
-/// Like [`serve_with`], and counts the calls of etcd's API in `metrics`.
-pub(crate) async fn serve_front_ends(
+/// Serves both front ends until the service's shutdown, then until the requests are done or the drain timeout has
+/// passed. Counts the calls of etcd's API in `metrics`.
+pub(crate) async fn serve(
     tls: Option<NodeTls>,
     listeners: Listeners,
     api: Api,
     metrics: etcd::Metrics,
     origins: CorsOrigins,
-    shutdown: CancellationToken,
 ) {
-    api.set_shutdown_token(&shutdown);
-    let settings = etcd::Settings {
-        value_bytes_max: api.config().value_bytes_max,
-        body_timeout: api.config().body_timeout,
-        http_credentials: FrontEnd::credentials,
-        http_sender: FrontEnd::sender,
-        in_flight: api.metrics().in_flight.clone(),
-        count_overload: Arc::new({
-            let api = api.clone();
-            move |reason| api.metrics().refused(reason)
-        }),
-        shutdown: shutdown.clone(),
-    };
-    let http = FrontEnd::new(api.clone());
-    let etcd = etcd::FrontEnd::new(api.shared_service(), settings, metrics);
     let service = api.shared_service();
+    let shutdown = service.shutdown.clone();
+    let http = FrontEnd::new(api.clone());
+    let identity = etcd::HttpIdentity { credentials: FrontEnd::credentials, sender: FrontEnd::sender };
+    let etcd = etcd::FrontEnd::new(api.shared_service(), identity, metrics);
     let removal = service.monitoring.removal().clone();
     let memory = Some(service.client_memory().connections.clone());
     let message_bytes_max = service.etcd_config().message_bytes_limit();

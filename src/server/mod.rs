@@ -48,7 +48,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::api::{Api, ApiMetrics};
+use crate::api::Api;
 use crate::encryption::Rotation;
 use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
@@ -218,8 +218,10 @@ fn unlock(dir: &Path, source: KeySource) -> Result<Rotation, ServerError> {
 }
 
 /// Creates the service of a node, and its HTTP front end.
-fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
+fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics, shutdown: CancellationToken) -> Api {
     let options = ServiceOptions {
+        config: config.api.clone(),
+        shutdown,
         audit: node.audit_log().cloned().zip(config.audit.as_ref().map(|audit| audit.rules.clone())),
         jwt: config.jwt.clone(),
         setup_secret: config.setup_secret.clone(),
@@ -230,17 +232,16 @@ fn front_end(node: &Node, config: &MemberConfig, metrics: &Metrics) -> Api {
         settings: config.settings.clone(),
         etcd: config.etcd,
     };
-    let service = Arc::new(Service::new(node.clone(), config.api.service(), options));
+    let service = Arc::new(Service::new(node.clone(), options));
     let mut origins: Vec<&str> = config.console_origins.iter().map(BaseUrl::as_str).collect();
     origins.push(&config.node.member.client_url);
-    let api_metrics = metrics.register(ApiMetrics::register);
-    let metrics = metrics.clone();
+    let scraped = metrics.clone();
     let etcd_source = config.etcd.metrics.then(|| Arc::clone(&service));
     let metrics_text = move || match &etcd_source {
-        Some(service) => crate::etcd::with_etcd_names(metrics.encode(), service),
-        None => metrics.encode(),
+        Some(service) => crate::etcd::with_etcd_names(scraped.encode(), service),
+        None => scraped.encode(),
     };
-    Api::with_service(service, config.api.clone(), &origins, api_metrics, metrics_text)
+    Api::new(service, &origins, metrics, metrics_text)
 }
 
 impl Server {
@@ -288,11 +289,12 @@ impl Server {
         let options =
             NodeOptions { raft_runtime: Some(raft_thread.handle().clone()), ..node_options(&config, &clients) };
         let node = Node::open_with(options, &config.node, transport)?;
-        let api = front_end(&node, &config, &metrics);
+        let stop_clients = CancellationToken::new();
+        let api = front_end(&node, &config, &metrics, stop_clients.clone());
         let configured = config.client_listen.first().map_or(config.client_addr, ToString::to_string);
         let client_addr = clients.tcp_addresses().next().map_or(configured, |address| address.to_string());
         let sync_files = config.sync_files.unwrap_or_else(|| config.node.data_dir.join(sync::FILES));
-        let tasks = || Tasks::new(TaskTracker::new(), CancellationToken::new(), node.supervisor().clone());
+        let tasks = |stop| Tasks::new(TaskTracker::new(), stop, node.supervisor().clone());
         let server = Self {
             api: api.clone(),
             syncs: (sync_files, config.syncs),
@@ -302,13 +304,12 @@ impl Server {
             metrics,
             client_addr,
             started: CancellationToken::new(),
-            clients: tasks(),
-            peers: tasks(),
-            raft_thread: tasks(),
+            clients: tasks(stop_clients.clone()),
+            peers: tasks(CancellationToken::new()),
+            raft_thread: tasks(CancellationToken::new()),
             metrics_thread: None,
             node,
         };
-        let stop_clients = server.clients.stopping().clone();
         if let Some(tls) = &tls {
             server.metrics.register(|registry| tls.register(registry));
             let inputs = (tls.clone(), stop_clients.clone());
@@ -332,7 +333,7 @@ impl Server {
         let tls = tls.filter(NodeTls::secures_clients);
         let etcd_metrics = server.metrics.register(crate::etcd::Metrics::register);
         let cors = crate::listener::CorsOrigins::new(config.etcd_cors_origins.iter().map(BaseUrl::as_str));
-        let serving = crate::listener::serve_front_ends(tls, clients, api, etcd_metrics, cors, stop_clients);
+        let serving = crate::listener::serve(tls, clients, api, etcd_metrics, cors);
         // It restarts its own loops. Any other panic closes the client port.
         server.clients.spawn(Task::critical("client port", serving));
         Ok(server)

@@ -11,7 +11,7 @@ pub(super) mod extension;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use argon2::{Argon2, PasswordHasher, PasswordVerifier};
@@ -287,18 +287,18 @@ pub(crate) struct Authenticator {
     passwords: Passwords,
     /// `None` unless use extends session tokens.
     pub(super) extender: Option<Arc<SessionExtender>>,
-    jwts: OnceLock<JwtKeys>,
+    jwts: Option<JwtKeys>,
     /// Limits the log lines about rejected JWTs.
     jwt_log_throttle: EventThrottle,
 }
 
 impl Authenticator {
-    pub(super) fn new(context: Arc<Context>) -> Self {
+    pub(super) fn new(context: Arc<Context>, jwts: Option<JwtKeys>) -> Self {
         Self {
             extender: context.etcd.token_ttl.map(|ttl| Arc::new(SessionExtender::new(context.node.clone(), ttl))),
             context,
             passwords: Passwords::default(),
-            jwts: OnceLock::new(),
+            jwts,
             jwt_log_throttle: EventThrottle::default(),
         }
     }
@@ -402,11 +402,11 @@ impl Authenticator {
     }
 
     fn is_jwt(&self, token: &str) -> bool {
-        !token.starts_with(TOKEN_PREFIX) && (self.jwts.get().is_some() || token.starts_with(JWT_PREFIX))
+        !token.starts_with(TOKEN_PREFIX) && (self.jwts.is_some() || token.starts_with(JWT_PREFIX))
     }
 
     async fn authenticate_jwt(&self, token: &str, users: &Users, deadline: Instant) -> Result<Principal, JwtRejection> {
-        let keys = self.jwts.get().ok_or_else(|| JwtCheck::Configuration.failed("--jwt-keys is not set"))?;
+        let keys = self.jwts.as_ref().ok_or_else(|| JwtCheck::Configuration.failed("--jwt-keys is not set"))?;
         let jwt = keys.check(token)?;
         match jwt.principal(users) {
             Err(rejection) if rejection.check == JwtCheck::UnknownUser => {
@@ -445,11 +445,6 @@ impl Authenticator {
     ) -> Result<T, ServiceError> {
         let hasher = self.passwords.hasher(self.context.deadline(None)).await?;
         Ok(run_hasher(hasher, work).await?.0)
-    }
-
-    /// Also authenticates users by JWTs signed with these keys.
-    pub(crate) fn set_jwt_keys(&self, keys: JwtKeys) {
-        let _ = self.jwts.set(keys);
     }
 }
 

@@ -12,7 +12,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
-use super::limits::{Limits, queue_deadline};
+use super::ApiConfig;
+use super::limits::queue_deadline;
 use super::overload::Limiter;
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
@@ -67,7 +68,7 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &ApiConfig) -> Self {
         Self {
             requests: Limiter::new(2 * limits.in_flight_max, OverloadReason::Requests),
             request_queue: Mutex::new(()),
@@ -198,14 +199,14 @@ mod tests {
     }
 
     fn admission_with_scans(scans_max: usize) -> Admission {
-        Admission::new(&Limits {
+        Admission::new(&ApiConfig {
             in_flight_max: 1,
             in_flight_bytes_max: 100_000,
             answer_bytes_max: 100_000,
             write_time_target: Duration::from_secs(1),
             scans_max,
             streams_max: 1,
-            default_timeout: Duration::from_secs(1),
+            ..ApiConfig::default()
         })
     }
 

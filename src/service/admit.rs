@@ -6,7 +6,7 @@
 //! requests are admitted, and a bootstrap with the setup secret.
 
 use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::access::Authenticator;
@@ -81,17 +81,19 @@ pub(crate) struct Admitter {
     authenticator: Arc<Authenticator>,
     protected_mode: ProtectedMode,
     /// The rate limiter, if a rate limit is set.
-    rates: OnceLock<KeyedRateLimiter<Client>>,
+    rates: Option<KeyedRateLimiter<Client>>,
 }
 
 impl Admitter {
-    pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>, protected_mode: ProtectedMode) -> Self {
-        Self { context, authenticator, protected_mode, rates: OnceLock::new() }
-    }
-
-    /// Limits each client to this many requests per second, and to a burst of as many.
-    pub(crate) fn set_rate_limit(&self, per_second: u32) {
-        let _ = self.rates.set(KeyedRateLimiter::new(Duration::from_secs(1) / per_second.max(1), per_second));
+    /// `rate_max` limits each client to this many requests per second, and to a burst of as many.
+    pub(super) fn new(
+        context: Arc<Context>,
+        authenticator: Arc<Authenticator>,
+        protected_mode: ProtectedMode,
+        rate_max: Option<u32>,
+    ) -> Self {
+        let rates = rate_max.map(|rate| KeyedRateLimiter::new(Duration::from_secs(1) / rate.max(1), rate));
+        Self { context, authenticator, protected_mode, rates }
     }
 
     /// Admits a request and authenticates `caller`. Returns the permit to hold while the request is in flight, if its
@@ -213,7 +215,7 @@ impl Admitter {
 
     /// Counts a request against the rate limit of its client.
     fn check_rate_limit(&self, caller: &Caller) -> Result<(), OverloadReason> {
-        let Some(rates) = self.rates.get() else { return Ok(()) };
+        let Some(rates) = &self.rates else { return Ok(()) };
         let address = || caller.client().map(|client| Client::Address(client_network(client)));
         let client = caller.user().map(|user| Client::User(user.to_owned())).or_else(address);
         if client.is_none_or(|client| rates.take(client)) { Ok(()) } else { Err(OverloadReason::Rate) }

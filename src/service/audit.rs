@@ -7,14 +7,13 @@ mod reader;
 pub(super) mod search;
 pub(super) mod writers;
 
-use std::net::IpAddr;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
 
 use super::audit_trail::{AuditTrail, ClaimedCaller, record_created};
 use super::context::Context;
-use super::{Caller, Credentials, EventThrottle, JwtRejection, RequestKind};
+use super::{Caller, EventThrottle, JwtRejection, Outcome, RequestKind, ServiceError};
 use crate::audit::{AuditLog, Record};
 use crate::state::Grant;
 
@@ -49,27 +48,18 @@ impl PendingAuditWrite {
     }
 
     /// Queues the record without waiting, for the end of a stream.
-    pub(crate) fn finish_later(self) {
+    pub(super) fn finish_later(self) {
         self.log.try_append(self.record);
     }
 }
 
-/// How a request ended.
-pub(crate) struct RequestOutcome {
-    /// Method and target, without secrets.
-    pub(crate) request: String,
-    pub(crate) request_id: Option<String>,
-    pub(crate) code: Option<String>,
-    pub(crate) revision: u64,
-    /// The body of an admin request, without secrets.
-    pub(crate) admin_body: Option<serde_json::Value>,
-    /// Why the request's JWT was rejected, if it was.
-    pub(crate) jwt_rejection: Option<JwtRejection>,
-}
-
 impl AuditEvent {
-    /// Records the keys that an open stream has accessed since the last call. The stream may not end for days.
-    pub(crate) fn record_new_accesses(&self) {
+    pub(super) fn trail(&self) -> Arc<AuditTrail> {
+        Arc::clone(&self.trail)
+    }
+
+    /// Records the keys that were accessed since the last call.
+    pub(super) fn record_new_accesses(&self) {
         let mut seen = self.trail.seen.lock();
         let Some(record) = self.record.as_ref().filter(|_| seen.recorded < seen.keys.len()) else { return };
         let mut record = Record { keys: seen.take_new_keys(), ..record.clone() };
@@ -103,43 +93,28 @@ impl Drop for AuditEvent {
 /// Writes, reads and searches the audit log.
 pub(crate) struct AuditService {
     context: Arc<Context>,
-    auditor: OnceLock<Arc<Auditor>>,
+    auditor: Option<Arc<Auditor>>,
 }
 
 impl AuditService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, auditor: OnceLock::new() }
+    /// With a log, access to keys is recorded if it matches one of the rules.
+    pub(super) fn new(context: Arc<Context>, log: Option<(AuditLog, Vec<Grant>)>) -> Self {
+        let auditor =
+            |(log, rules): (_, Vec<_>)| Auditor { log, rules: rules.into(), refusals: EventThrottle::default() };
+        Self { context, auditor: log.map(auditor).map(Arc::new) }
     }
 
-    /// Enables auditing. Access to keys is recorded if it matches one of `rules`.
-    pub(crate) fn set_audit_log(&self, log: AuditLog, rules: &[Grant]) {
-        let _ = self.auditor.set(Arc::new(Auditor { log, rules: rules.into(), refusals: EventThrottle::default() }));
-    }
-
-    /// The log to which this node records.
-    fn audit_log(&self) -> Option<&AuditLog> {
-        self.auditor.get().map(|auditor| &auditor.log)
-    }
-
-    /// Starts a request: returns its caller, not authenticated yet, and its audit record if one may be needed.
-    pub(crate) fn begin(
-        &self,
-        kind: Option<RequestKind>,
-        client: Option<IpAddr>,
-        request: impl FnOnce() -> Record,
-    ) -> (Caller, Option<AuditEvent>) {
+    /// Starts the record of a request, if one may be needed.
+    pub(super) fn begin(&self, kind: Option<RequestKind>, request: impl FnOnce() -> Record) -> Option<AuditEvent> {
         let is_admin_request = kind.is_some_and(RequestKind::is_audited);
-        let Some(auditor) = self.auditor.get().filter(|auditor| is_admin_request || !auditor.rules.is_empty()) else {
-            return (Caller::new(client, None), None);
-        };
+        let auditor = self.auditor.as_ref().filter(|auditor| is_admin_request || !auditor.rules.is_empty())?;
         let trail = Arc::new(AuditTrail { rules: Arc::clone(&auditor.rules), seen: Mutex::default() });
-        let caller = Caller::new(client, Some(Arc::clone(&trail)));
-        (caller, Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_admin_request }))
+        Some(AuditEvent { auditor: Arc::clone(auditor), trail, record: Some(request()), is_admin_request })
     }
 
     /// Records a denial within a stream that stays open.
     pub(crate) fn record_denial(&self, caller: &Caller, request: &str) {
-        let Some(auditor) = self.auditor.get() else { return };
+        let Some(auditor) = &self.auditor else { return };
         let Some(left_out) = auditor.refusals.admit() else { return };
         auditor.log.try_append(Record {
             request: request.to_owned(),
@@ -154,43 +129,40 @@ impl AuditService {
     }
 
     /// Records how a request ended, if required. A request without an audit event is recorded only if it was denied.
-    pub(crate) fn end(
+    pub(super) fn end(
         &self,
         audit_event: Option<AuditEvent>,
-        status: u16,
-        ended: impl FnOnce() -> RequestOutcome,
-        request: impl FnOnce() -> (Record, Credentials),
+        caller: &Caller,
+        outcome: &impl Outcome,
     ) -> Option<PendingAuditWrite> {
-        let auditor = self.auditor.get()?;
+        let auditor = self.auditor.as_ref()?;
+        let status = outcome.audit_status()?;
         let is_denied = matches!(status, 401 | 403);
         if audit_event.is_none() && !is_denied {
             return None;
         }
+        let is_admin_request = audit_event.as_ref().is_some_and(|event| event.is_admin_request);
         // Anyone can send malformed admin requests, so they are throttled too.
-        let is_refused = is_denied
-            || (400..500).contains(&status)
-                && audit_event.as_ref().is_some_and(|audit_event| audit_event.is_admin_request);
+        let is_refused = is_denied || is_admin_request && (400..500).contains(&status);
         let admitted = if is_refused { auditor.refusals.admit() } else { Some(auditor.refusals.suppressed()) };
         let created = audit_event.as_ref().map(|event| std::mem::take(&mut event.trail.seen.lock().created));
-        let (is_admin_request, mut record) = match audit_event {
-            Some(mut audit_event) => (audit_event.is_admin_request, audit_event.take(is_refused)?),
-            None => {
-                admitted?;
-                let (mut record, credentials) = request();
-                ClaimedCaller::of(&credentials, &self.context.node.users()).fill(&mut record);
-                (false, record)
-            }
+        let observed = match audit_event {
+            Some(mut audit_event) => Some(audit_event.take(is_refused)?),
+            None => None,
         };
         let left_out = admitted?;
-        let RequestOutcome { request, request_id, code, revision, admin_body, jwt_rejection } = ended();
-        let status = Some(status);
-        let revision = Some(revision);
-        let mut order = admin_body.filter(|_| is_admin_request);
-        if let Some(JwtRejection { check, detail, user }) = jwt_rejection {
-            order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));
-            record.user = user;
+        let mut record = outcome.audit_record();
+        match observed {
+            Some(Record { user, token, keys, .. }) => record = Record { user, token, keys, ..record },
+            None => ClaimedCaller::of(&outcome.credentials(), &self.context.node.users()).fill(&mut record),
         }
-        let mut record = Record { request, request_id, status, code, revision, order, left_out, ..record };
+        record.order = record.order.filter(|_| is_admin_request);
+        if let Some(ServiceError::Jwt(JwtRejection { check, detail, user })) = outcome.cause() {
+            record.order = Some(serde_json::json!({ "jwt_rejected": check.name(), "detail": detail }));
+            record.user.clone_from(user);
+        }
+        let request_id = outcome.request_id().map(str::to_owned);
+        let mut record = Record { client: caller.client(), request_id, status: Some(status), left_out, ..record };
         record_created(&mut record, &created.unwrap_or_default());
         Some(PendingAuditWrite { log: auditor.log.clone(), record, must_fsync: is_admin_request && !is_refused })
     }

@@ -38,14 +38,10 @@ pub(crate) struct SnapshotExport {
 
 /// The operations on backup targets and snapshots.
 pub(crate) struct BackupService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl BackupService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// The status of all backup targets. Served without a quorum too, because a recovery starts with it.
     pub(crate) async fn list(&self, caller: &Caller) -> Result<Vec<BackupTargetStatus>, ServiceError> {
         let targets = self.context.node.backups().await?;

@@ -10,14 +10,10 @@ use crate::node::{BootstrapStatus, NewBootstrap};
 
 /// The operations on a node that may wait for a bootstrap.
 pub(crate) struct BootstrapService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl BootstrapService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// It reveals no more than the status of a node that is starting.
     pub(crate) fn status(&self) -> BootstrapStatus {
         self.context.node.bootstrap_status()

@@ -54,16 +54,8 @@ impl Caller {
     };
 
     /// A caller that is not authenticated yet.
-    pub(super) const fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
-        Self {
-            principal: Principal::Anonymous,
-            client,
-            trail,
-            retries: true,
-            session: None,
-            needs_no_account: false,
-            is_untrusted: false,
-        }
+    pub(crate) fn new(client: Option<IpAddr>, trail: Option<Arc<AuditTrail>>) -> Self {
+        Self { principal: Principal::Anonymous, client, trail, ..Self::SYSTEM }
     }
 
     /// When the caller's credential expires, if it does.

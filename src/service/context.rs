@@ -5,12 +5,11 @@
 //! Each operation authorizes its caller when it is called, which is after the whole request was read. An admin change
 //! is authorized on state that includes every acknowledged change of permissions, and its command carries the caller.
 
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::point_reads::PointReads;
 use super::{
-    Admission, Caller, ClientMemory, Credentials, EtcdConfig, Freshness, Limits, Request, ServiceError, SetupSecret,
+    Admission, ApiConfig, Caller, ClientMemory, Credentials, EtcdConfig, Freshness, Request, ServiceError, SetupSecret,
     TIMEOUT_MAX,
 };
 use crate::clock::{self, Instant};
@@ -30,11 +29,18 @@ pub(super) struct Context {
     pub(super) point_reads: PointReads,
     pub(super) etcd: EtcdConfig,
     default_timeout: Duration,
-    setup: OnceLock<SetupSecret>,
+    /// Admin requests require it while authentication is disabled.
+    setup: Option<SetupSecret>,
 }
 
 impl Context {
-    pub(super) fn new(node: Node, limits: &Limits, client_memory_bytes: usize, etcd: EtcdConfig) -> Self {
+    pub(super) fn new(
+        node: Node,
+        limits: &ApiConfig,
+        client_memory_bytes: usize,
+        etcd: EtcdConfig,
+        setup: Option<SetupSecret>,
+    ) -> Self {
         Self {
             client_memory: ClientMemory::of_node(client_memory_bytes, node.clone()),
             node,
@@ -42,7 +48,7 @@ impl Context {
             point_reads: PointReads::new(),
             etcd,
             default_timeout: limits.default_timeout,
-            setup: OnceLock::new(),
+            setup,
         }
     }
 
@@ -173,19 +179,16 @@ impl Context {
         self.check_setup_secret(caller)
     }
 
-    /// Requires this secret for admin requests while authentication is disabled.
-    pub(super) fn set_setup_secret(&self, secret: SetupSecret) {
-        let _ = self.setup.set(secret);
-    }
-
     /// Whether the credentials are the setup secret.
     pub(super) fn is_setup_secret(&self, credentials: &Credentials) -> bool {
-        self.setup.get().is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
+        self.setup
+            .as_ref()
+            .is_some_and(|secret| matches!(credentials, Credentials::Token(text) if secret.matches(text)))
     }
 
     /// Refuses a bootstrap without the setup secret. A node that has none refuses everyone.
     pub(super) fn check_may_bootstrap(&self, caller: &Caller) -> Result<(), ServiceError> {
-        if self.setup.get().is_none() {
+        if self.setup.is_none() {
             let why = "this node has no setup secret, so it only joins an existing cluster; nothing was changed. For a \
                        new cluster, start all nodes with --setup-secret-file";
             return Err(MemberError::Conflict(why.to_owned()).into());
@@ -198,7 +201,7 @@ impl Context {
 
     /// Refuses an admin request without the setup secret, if there is one and authentication is disabled.
     pub(super) fn check_setup_secret(&self, caller: &Caller) -> Result<(), ServiceError> {
-        let is_required = self.setup.get().is_some() && !self.node.applied_users()?.auth_enabled();
+        let is_required = self.setup.is_some() && !self.node.applied_users()?.auth_enabled();
         if is_required && !matches!(caller.principal.credential(), Some(Credential::SetupSecret)) {
             return Err(ServiceError::SetupSecretRequired);
         }

@@ -1,7 +1,7 @@
 //! [`Credentials`]: what a front end extracts from a request for authentication.
 
 /// The credentials of a request, not verified yet.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) enum Credentials {
     #[default]
     Nothing,

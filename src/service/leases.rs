@@ -113,15 +113,11 @@ fn readable_keys(
 
 /// The operations on existing leases. A grant is an ordinary write.
 pub(crate) struct LeaseService {
-    context: Arc<Context>,
-    keys: Arc<KeyService>,
+    pub(super) context: Arc<Context>,
+    pub(super) keys: Arc<KeyService>,
 }
 
 impl LeaseService {
-    pub(super) fn new(context: Arc<Context>, keys: Arc<KeyService>) -> Self {
-        Self { context, keys }
-    }
-
     /// Up to `limit` of the caller's leases with an id above `after`.
     pub(crate) async fn list(&self, request: Request<(LeaseId, usize)>) -> Result<LeasePage, ServiceError> {
         let view = self.newest_view(&request.caller, request.deadline).await?;

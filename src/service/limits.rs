@@ -1,6 +1,4 @@
-//! The limits on requests that all front ends share. Their defaults and valid ranges are in `api::config`.
-
-use std::time::Duration;
+//! The limits that follow from the settings and from a request's deadline.
 
 use super::EtcdConfig;
 use crate::clock::{self, Instant};
@@ -8,21 +6,6 @@ use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING,
     VALUE_BYTES_MAX,
 };
-
-/// The longest timeout that a caller may set for a request.
-pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
-
-/// The limits of a service. `ApiConfig` documents each field.
-#[derive(Debug, Clone)]
-pub(crate) struct Limits {
-    pub(crate) in_flight_max: usize,
-    pub(crate) in_flight_bytes_max: usize,
-    pub(crate) answer_bytes_max: usize,
-    pub(crate) write_time_target: Duration,
-    pub(crate) scans_max: usize,
-    pub(crate) streams_max: usize,
-    pub(crate) default_timeout: Duration,
-}
 
 /// The limits of etcd's API on this member. `apply` knows only their ceilings, so members may differ in them.
 impl EtcdConfig {

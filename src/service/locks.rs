@@ -197,16 +197,12 @@ fn holder(view: &StateView, name: &[u8]) -> Result<Option<HeldLock>, LockError> 
 
 /// The operations on locks and elections.
 pub(crate) struct LockService {
-    context: Arc<Context>,
-    keys: Arc<KeyService>,
-    watches: Arc<WatchService>,
+    pub(super) context: Arc<Context>,
+    pub(super) keys: Arc<KeyService>,
+    pub(super) watches: Arc<WatchService>,
 }
 
 impl LockService {
-    pub(super) fn new(context: Arc<Context>, keys: Arc<KeyService>, watches: Arc<WatchService>) -> Self {
-        Self { context, keys, watches }
-    }
-
     async fn write_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None, keeps_level: false };
         self.keys.write(Request { caller: caller.clone(), deadline, operation }).await

@@ -27,14 +27,10 @@ pub(crate) struct KeysHash {
 
 /// Compacts, hashes and verifies the store.
 pub(crate) struct MaintenanceService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl MaintenanceService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// Authorizes an admin request that changes nothing.
     pub(crate) async fn authorize_maintenance(&self, request: Request<()>) -> Result<(), ServiceError> {
         self.context.authorize_admin_read(&request.caller, request.deadline).await

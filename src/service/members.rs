@@ -36,15 +36,11 @@ pub(crate) enum PromoteError {
 
 /// The operations on the members of the cluster.
 pub(crate) struct MemberService {
-    context: Arc<Context>,
-    monitoring: Arc<MonitoringService>,
+    pub(super) context: Arc<Context>,
+    pub(super) monitoring: Arc<MonitoringService>,
 }
 
 impl MemberService {
-    pub(super) fn new(context: Arc<Context>, monitoring: Arc<MonitoringService>) -> Self {
-        Self { context, monitoring }
-    }
-
     /// The members. Without `is_linearizable` no other node is asked.
     pub(crate) async fn list(&self, request: Request<bool>) -> Result<Vec<ListedMember>, ServiceError> {
         let Request { caller, deadline, operation: is_linearizable } = request;

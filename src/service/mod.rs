@@ -3,7 +3,7 @@
 //!
 //! A front end has each request admitted ([`Admitter::admit`]), turns it into a typed [`Request`], and encodes the
 //! typed result. It never sees the node, so two protocols cannot differ in what they allow. Every operation authorizes
-//! its caller itself, after the whole request was read.
+//! its caller itself, after the whole request was read. Every request ends in [`Service::finish`].
 //!
 //! [`Service`] only connects the parts, one for each area. They share a `context`, and none of them refers to
 //! `Service`.
@@ -20,6 +20,7 @@ mod backups;
 mod bootstrap;
 mod caller;
 mod client_memory;
+mod config;
 mod context;
 mod credentials;
 mod error;
@@ -38,6 +39,7 @@ mod protected_mode;
 mod quotas;
 mod redundancy;
 mod request;
+mod request_end;
 mod request_timer;
 mod response_memory;
 mod setup;
@@ -50,16 +52,19 @@ mod write_limit;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_util::sync::CancellationToken;
+
 pub(crate) use crate::rate_limit::EventThrottle;
 pub(crate) use access::{NewToken, is_supported_bcrypt};
 pub(crate) use admission::{Admission, polling_ahead};
 pub(crate) use admit::RequestKind;
 pub(crate) use audit::search::{AuditPage, AuditSearch};
 pub(crate) use audit::writers::WriterSearch;
-pub(crate) use audit::{AuditEvent, PendingAuditWrite, RequestOutcome};
 pub(crate) use backups::{SnapshotExport, SnapshotOptions};
 pub(crate) use caller::Caller;
 pub(crate) use client_memory::ClientMemory;
+pub use config::{ApiConfig, InvalidConfig};
+pub(crate) use config::{TIMEOUT_MAX, TXN_BODY_BYTES_MAX};
 pub(crate) use credentials::Credentials;
 pub(crate) use error::ServiceError;
 pub use etcd_config::EtcdConfig;
@@ -69,7 +74,6 @@ pub(crate) use keys::queries::Access;
 pub(crate) use keys::undo::{UndoRequest, UndoResult, UndoTarget};
 pub(crate) use leases::details::ListedLease;
 pub(crate) use leases::{LEASE_KEYS_EXAMINED_MAX, new_lease_id};
-pub(crate) use limits::{Limits, TIMEOUT_MAX};
 pub(crate) use locks::listing::{ListLocks, ListedClaim, ListedLock};
 pub(crate) use locks::observe::Observer;
 pub(crate) use locks::{Claim, HeldLock, LockError};
@@ -78,8 +82,9 @@ pub(crate) use monitoring::SettingValues;
 pub(crate) use overload::{OverloadReason, Permit};
 pub(crate) use protected_mode::{ProtectedMode, Sender, Untrusted};
 pub(crate) use quotas::SetQuota;
-pub(crate) use request::{Freshness, Request, Write};
-pub(crate) use request_timer::{RequestTimer, SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
+pub(crate) use request::{Freshness, Outcome, Request, Write};
+pub(crate) use request_end::OpenRequest;
+pub(crate) use request_timer::{SLOW_REQUEST_DEFAULT, TimedRequest, TraceParent};
 pub(crate) use response_memory::{ResponseBudget, is_counted};
 pub use setup::SetupSecret;
 pub(crate) use syncs::{DeclareSync, SyncAction, SyncStatus};
@@ -99,8 +104,9 @@ use self::locks::LockService;
 use self::maintenance::MaintenanceService;
 use self::members::MemberService;
 use self::monitoring::MonitoringService;
+use self::overload::RequestMetrics;
 use self::quotas::QuotaService;
-use self::request_timer::RequestTimers;
+use self::request_timer::RequestTimer;
 use self::syncs::SyncService;
 use self::users::UserService;
 use self::watch::WatchService;
@@ -110,9 +116,10 @@ use crate::node::{Node, ReadView};
 use crate::state::{Grant, KeySpan, Permission};
 use crate::types::Revision;
 
-/// The optional features of a service.
+/// The settings and optional features of a service.
 #[derive(Default)]
 pub(crate) struct ServiceOptions {
+    pub(crate) config: ApiConfig,
     /// The audit log, and the access to keys that is recorded in it.
     pub(crate) audit: Option<(AuditLog, Vec<Grant>)>,
     pub(crate) jwt: Option<JwtKeys>,
@@ -124,6 +131,7 @@ pub(crate) struct ServiceOptions {
     pub(crate) slow_request_threshold: Option<Duration>,
     pub(crate) settings: SettingValues,
     pub(crate) etcd: EtcdConfig,
+    pub(crate) shutdown: CancellationToken,
 }
 
 /// The service of one node, shared by all its front ends. Each part owns its state, and holds only the parts that it
@@ -131,10 +139,13 @@ pub(crate) struct ServiceOptions {
 pub(crate) struct Service {
     /// Private, so that no front end can reach the node and bypass authorization.
     context: Arc<Context>,
-    pub(crate) authenticator: Arc<Authenticator>,
+    timer: RequestTimer,
+    pub(crate) config: ApiConfig,
+    /// Cancelled once the node stops. It ends watches and other endless responses.
+    pub(crate) shutdown: CancellationToken,
+    pub(crate) metrics: RequestMetrics,
     pub(crate) admitter: Admitter,
     pub(crate) audit: AuditService,
-    pub(crate) timers: RequestTimers,
     pub(crate) keys: Arc<KeyService>,
     pub(crate) watches: Arc<WatchService>,
     pub(crate) leases: LeaseService,
@@ -150,48 +161,40 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) fn new(node: Node, mut limits: Limits, options: ServiceOptions) -> Self {
+    pub(crate) fn new(node: Node, options: ServiceOptions) -> Self {
+        let mut limits = options.config.clone();
         if options.etcd.request_bytes_max.is_some() {
             // Otherwise the largest request would always be refused as overload.
             limits.in_flight_bytes_max = limits.in_flight_bytes_max.max(2 * options.etcd.message_bytes_limit());
         }
         let client_memory_bytes = options.client_memory_bytes.unwrap_or(client_memory::BYTES_DEFAULT);
-        let context = Arc::new(Context::new(node, &limits, client_memory_bytes, options.etcd));
-        let authenticator = Arc::new(Authenticator::new(context.clone()));
+        let context = Arc::new(Context::new(node, &limits, client_memory_bytes, options.etcd, options.setup_secret));
+        let authenticator = Arc::new(Authenticator::new(context.clone(), options.jwt));
         let keys = Arc::new(KeyService::new(context.clone(), limits.scans_max));
-        let watches = Arc::new(WatchService::new(context.clone()));
+        let watches = Arc::new(WatchService { context: context.clone() });
         let monitoring = Arc::new(MonitoringService::new(context.clone(), options.settings));
-        let service = Self {
-            admitter: Admitter::new(context.clone(), authenticator.clone(), options.protected_mode),
-            audit: AuditService::new(context.clone()),
-            timers: RequestTimers::new(context.clone()),
-            leases: LeaseService::new(context.clone(), keys.clone()),
-            locks: LockService::new(context.clone(), keys.clone(), watches.clone()),
-            users: UserService::new(context.clone(), authenticator.clone()),
-            bootstrap: BootstrapService::new(context.clone()),
-            members: MemberService::new(context.clone(), monitoring.clone()),
-            maintenance: MaintenanceService::new(context.clone()),
-            quotas: QuotaService::new(context.clone()),
-            backups: BackupService::new(context.clone()),
-            syncs: SyncService::new(context.clone()),
-            authenticator,
+        let protected_mode = options.protected_mode;
+        Self {
+            timer: RequestTimer::new(context.clone(), options.slow_request_threshold),
+            config: options.config,
+            shutdown: options.shutdown,
+            metrics: RequestMetrics::new(),
+            admitter: Admitter::new(context.clone(), authenticator.clone(), protected_mode, options.client_rate_max),
+            audit: AuditService::new(context.clone(), options.audit),
+            leases: LeaseService { context: context.clone(), keys: keys.clone() },
+            locks: LockService { context: context.clone(), keys: keys.clone(), watches: watches.clone() },
+            users: UserService::new(context.clone(), authenticator),
+            bootstrap: BootstrapService { context: context.clone() },
+            members: MemberService { context: context.clone(), monitoring: monitoring.clone() },
+            maintenance: MaintenanceService { context: context.clone() },
+            quotas: QuotaService { context: context.clone() },
+            backups: BackupService { context: context.clone() },
+            syncs: SyncService { context: context.clone() },
             keys,
             watches,
             monitoring,
             context,
-        };
-        // These have setters because programs of earlier releases set them later, through `compat`.
-        options.audit.into_iter().for_each(|(log, rules)| service.audit.set_audit_log(log, &rules));
-        options.jwt.into_iter().for_each(|keys| service.authenticator.set_jwt_keys(keys));
-        options.setup_secret.into_iter().for_each(|secret| service.set_setup_secret(secret));
-        options.client_rate_max.into_iter().for_each(|rate| service.admitter.set_rate_limit(rate));
-        options.slow_request_threshold.into_iter().for_each(|limit| service.timers.set_slow_request_threshold(limit));
-        service
-    }
-
-    /// See [`Context::set_setup_secret`].
-    pub(crate) fn set_setup_secret(&self, secret: SetupSecret) {
-        self.context.set_setup_secret(secret);
+        }
     }
 
     pub(crate) fn etcd_config(&self) -> EtcdConfig {

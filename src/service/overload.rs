@@ -1,6 +1,11 @@
-//! The reasons for which a request is rejected under load, and the limiters that give them.
+//! The reasons for which a request is rejected under load, the limiters that give them, and their metrics.
 
 use std::fmt;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 
 use crate::net;
 
@@ -20,7 +25,7 @@ pub(crate) enum OverloadReason {
 }
 
 impl OverloadReason {
-    pub(crate) const ALL: [Self; 10] = [
+    const ALL: [Self; 10] = [
         Self::Connections,
         Self::Requests,
         Self::BodyBytes,
@@ -34,7 +39,7 @@ impl OverloadReason {
     ];
 
     /// The `reason` label in the metric of rejected requests.
-    pub(crate) const fn label(self) -> &'static str {
+    const fn label(self) -> &'static str {
         match self {
             Self::Connections => "connections",
             Self::Requests => "requests",
@@ -75,3 +80,29 @@ impl std::error::Error for OverloadReason {}
 pub(crate) type Permit = net::Permit<OverloadReason>;
 
 pub(super) type Limiter = net::Limiter<OverloadReason>;
+
+/// The metrics that count the requests of all protocols together.
+pub(crate) struct RequestMetrics {
+    pub(crate) in_flight: Gauge,
+    refused: Family<[(&'static str, &'static str); 1], Counter>,
+    refused_by_reason: [Counter; OverloadReason::ALL.len()],
+}
+
+impl RequestMetrics {
+    pub(super) fn new() -> Self {
+        let refused: Family<_, Counter> = Family::default();
+        let refused_by_reason =
+            OverloadReason::ALL.map(|reason| refused.get_or_create_owned(&[("reason", reason.label())]));
+        Self { in_flight: Gauge::default(), refused, refused_by_reason }
+    }
+
+    pub(crate) fn register(&self, registry: &mut Registry) {
+        registry.register("http_requests_in_flight", "requests in flight", self.in_flight.clone());
+        let help = "requests rejected because of overload, by reason";
+        registry.register("http_requests_refused", help, self.refused.clone());
+    }
+
+    pub(crate) fn count_refusal(&self, reason: OverloadReason) {
+        self.refused_by_reason[reason as usize].inc();
+    }
+}

@@ -23,14 +23,10 @@ pub(crate) struct SetQuota {
 
 /// The operations on quotas.
 pub(crate) struct QuotaService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl QuotaService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// The limit of the whole store's quota, if it has one.
     pub(crate) fn store_limit(&self) -> Option<u64> {
         self.context.node.local_quotas().get(b"").map(|quota| quota.limit_bytes)

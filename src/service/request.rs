@@ -1,6 +1,9 @@
-//! Requests as typed values, the same for every front end and protocol.
+//! Requests and their outcomes as typed values, the same for every front end and protocol.
 
-use super::Caller;
+use std::time::Duration;
+
+use super::{Caller, Credentials, ServiceError};
+use crate::audit::Record;
 use crate::clock::Instant;
 use crate::node::{Consistency, ReadOptions};
 use crate::state::{RequestId, Txn};
@@ -52,4 +55,35 @@ pub(crate) struct Write {
     pub(crate) idempotency_key: Option<RequestId>,
     /// Whether to reject the write instead of raising the format level for it.
     pub(crate) keeps_level: bool,
+}
+
+/// How a request ended, in the terms of its front end.
+pub(crate) trait Outcome: Sync {
+    /// The HTTP status, or its equivalent; `None` if the client stopped waiting.
+    fn status(&self) -> Option<u16>;
+
+    /// The protocol's own status, for the slow-request log.
+    fn status_name(&self) -> String;
+
+    /// The status for the audit log.
+    fn audit_status(&self) -> Option<u16> {
+        self.status()
+    }
+
+    /// The request id, if the response carries one.
+    fn request_id(&self) -> Option<&str> {
+        None
+    }
+
+    /// The service's error, if the request failed with one.
+    fn cause(&self) -> Option<&ServiceError>;
+
+    /// The request, its body, its error code, its revision and the user of its certificate. It must have no secrets.
+    fn audit_record(&self) -> Record;
+
+    /// The unverified credentials, for the record of a denial.
+    fn credentials(&self) -> Credentials;
+
+    /// Updates the protocol's own metrics, and writes its log line.
+    fn report(&self, took: Duration);
 }

@@ -3,15 +3,12 @@
 //! A log line says how long the request spent in each [`Stage`]. It has the route or method, and never a key, a value
 //! or a credential. A request is also logged if the client stops waiting for it. Lines are throttled.
 
-use std::fmt::Display;
-use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::EventThrottle;
 use super::context::Context;
-use crate::clock::{self, Instant};
+use super::{Caller, EventThrottle, Outcome};
+use crate::clock::Instant;
 use crate::node::{Protocol, RequestClass};
 use crate::telemetry::stages::{self, Stage, StageTimes};
 
@@ -47,31 +44,7 @@ impl TraceParent {
     }
 }
 
-/// The threshold and the throttle of the slow-request log.
-#[derive(Debug)]
-struct SlowRequestLog {
-    /// In microseconds; 0 disables the log.
-    threshold: AtomicU64,
-    throttle: EventThrottle,
-}
-
-impl Default for SlowRequestLog {
-    fn default() -> Self {
-        Self { threshold: AtomicU64::new(micros(SLOW_REQUEST_DEFAULT)), throttle: EventThrottle::default() }
-    }
-}
-
-impl SlowRequestLog {
-    fn is_slow(&self, took: Duration) -> bool {
-        (1..=micros(took)).contains(&self.threshold.load(Ordering::Relaxed))
-    }
-}
-
-fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// A request from its head to its response. Create and drop it inside the request's [`stages::scope`].
+/// What the slow-request log says about a request, besides its caller and its outcome.
 #[derive(Debug)]
 pub(crate) struct TimedRequest {
     pub(crate) protocol: Protocol,
@@ -79,82 +52,46 @@ pub(crate) struct TimedRequest {
     pub(crate) method: &'static str,
     /// The template of the HTTP route.
     pub(crate) route: Option<&'static str>,
-    pub(crate) client: Option<IpAddr>,
     pub(crate) traceparent: Option<TraceParent>,
-    pub(crate) started: Instant,
 }
 
-/// Records a request when it ends. If it is dropped before [`Self::finish`], the client has stopped waiting.
-pub(crate) struct RequestTimer<'a> {
-    timers: &'a RequestTimers,
-    /// `None` once it is recorded.
-    request: Option<TimedRequest>,
-}
-
-/// Starts the timers of requests, and owns the slow-request log.
-pub(crate) struct RequestTimers {
+/// Counts timed requests in the series, and owns the slow-request log.
+pub(super) struct RequestTimer {
     context: Arc<Context>,
-    slow_requests: SlowRequestLog,
+    threshold: Duration,
+    throttle: EventThrottle,
 }
 
-impl RequestTimers {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context, slow_requests: SlowRequestLog::default() }
-    }
-
-    /// Logs requests that take at least this long. Zero disables the log.
-    pub(crate) fn set_slow_request_threshold(&self, threshold: Duration) {
-        self.slow_requests.threshold.store(micros(threshold), Ordering::Relaxed);
-    }
-
-    /// Starts to time a request. Not for watches, or for waits for a lock or an election.
-    pub(crate) fn time_request(&self, request: TimedRequest) -> RequestTimer<'_> {
-        RequestTimer { timers: self, request: Some(request) }
-    }
+/// A threshold of zero disables the log.
+fn is_slow(took: Duration, threshold: Duration) -> bool {
+    !threshold.is_zero() && took >= threshold
 }
 
-impl RequestTimer<'_> {
-    /// Records a request that got a response. `status` is the protocol's own, and `http_status` its equivalent in HTTP.
-    /// `request_id` is called only if the request is logged.
-    pub(crate) fn finish(
-        mut self,
-        took: Duration,
-        (status, http_status): (&dyn Display, u16),
-        request_id: impl FnOnce() -> Option<String>,
+impl RequestTimer {
+    pub(super) fn new(context: Arc<Context>, threshold: Option<Duration>) -> Self {
+        Self { context, threshold: threshold.unwrap_or(SLOW_REQUEST_DEFAULT), throttle: EventThrottle::default() }
+    }
+
+    /// Records a request that has ended. Call it inside the request's [`stages::scope`].
+    pub(super) fn record(
+        &self,
+        request: &TimedRequest,
+        caller: &Caller,
+        (started, took): (Instant, Duration),
+        outcome: &impl Outcome,
     ) {
-        let Some(request) = self.request.take() else { return };
-        let times = stages::times_at(request.started + took);
-        let stats = self.timers.context.node.request_stats();
-        if matches!(http_status, 429 | 500..) {
+        let times = stages::times_at(started + took);
+        let stats = self.context.node.request_stats();
+        if matches!(outcome.status(), None | Some(429 | 500..)) {
             stats.count_error();
         } else if let Some(class) = served_class(&times) {
             stats.count_served(request.protocol, class, took);
         }
-        if let Some(left_out) = self.admit_line(took, &times) {
-            log(&request, (took, &times), status, request_id(), left_out);
-        }
-    }
-
-    /// Counts a request if it is slow. If it is to be logged, returns the number of lines suppressed before it.
-    fn admit_line(&self, took: Duration, times: &StageTimes) -> Option<u64> {
-        let RequestTimers { context, slow_requests } = self.timers;
-        if !slow_requests.is_slow(took) {
-            return None;
-        }
-        context.node.request_stats().count_slow(class_by(times, Stage::Queue, Stage::ReadBarrier));
-        slow_requests.throttle.admit()
-    }
-}
-
-impl Drop for RequestTimer<'_> {
-    fn drop(&mut self) {
-        let Some(request) = self.request.take() else { return };
-        self.timers.context.node.request_stats().count_error();
-        let now = clock::now();
-        let took = now.saturating_duration_since(request.started);
-        let times = stages::times_at(now);
-        if let Some(left_out) = self.admit_line(took, &times) {
-            log(&request, (took, &times), &"cancelled", None, left_out);
+        if is_slow(took, self.threshold) {
+            stats.count_slow(class_by(&times, Stage::Queue, Stage::ReadBarrier));
+            if let Some(left_out) = self.throttle.admit() {
+                log(request, caller, (took, &times), outcome, left_out);
+            }
         }
     }
 }
@@ -173,12 +110,13 @@ fn served_class(times: &StageTimes) -> Option<RequestClass> {
 
 fn log(
     request: &TimedRequest,
+    caller: &Caller,
     (took, times): (Duration, &StageTimes),
-    status: &dyn Display,
-    request_id: Option<String>,
+    outcome: &dyn Outcome,
     left_out: u64,
 ) {
-    let as_ms = |time: Duration| micros(time) as f64 / 1e3;
+    let status = outcome.status().map_or_else(|| "cancelled".to_owned(), |_| outcome.status_name());
+    let as_ms = |time: Duration| time.as_micros() as f64 / 1e3;
     let ms = |stage| times.get(stage).map(as_ms);
     tracing::warn!(
         method = request.method,
@@ -196,8 +134,8 @@ fn log(
         apply_ms = ms(Stage::Apply),
         offsite_ms = ms(Stage::Offsite),
         respond_ms = ms(Stage::Respond),
-        client = request.client.map(tracing::field::display),
-        request_id = request_id.as_deref(),
+        client = caller.client().map(tracing::field::display),
+        request_id = outcome.request_id(),
         traceparent = request.traceparent.as_ref().map(TraceParent::as_str),
         left_out = Some(left_out).filter(|count| *count > 0),
         "slow request"
@@ -238,10 +176,9 @@ mod tests {
 
     #[test]
     fn a_threshold_of_zero_disables_the_slow_request_log() {
-        let log = SlowRequestLog::default();
-        assert!(log.is_slow(SLOW_REQUEST_DEFAULT) && !log.is_slow(SLOW_REQUEST_DEFAULT / 2));
-        log.threshold.store(0, Ordering::Relaxed);
-        assert!(!log.is_slow(Duration::MAX));
+        let default = SLOW_REQUEST_DEFAULT;
+        assert!(is_slow(default, default) && !is_slow(default / 2, default));
+        assert!(!is_slow(Duration::MAX, Duration::ZERO));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::future::select_all;
 use parking_lot::Mutex;
 
-use super::limits::Limits;
+use super::ApiConfig;
 use super::overload::{Limiter, OverloadReason, Permit};
 use crate::clock::{self, Instant};
 use crate::node::WriteError;
@@ -84,7 +84,7 @@ pub(super) struct ResponseMemory {
 }
 
 impl ResponseMemory {
-    pub(super) fn new(limits: &Limits) -> Self {
+    pub(super) fn new(limits: &ApiConfig) -> Self {
         let limit = limits.answer_bytes_max;
         Self {
             limit,
@@ -307,14 +307,14 @@ mod tests {
 
     /// Response memory in which `Share::Large` is 7 MiB.
     fn memory() -> Arc<ResponseMemory> {
-        Arc::new(ResponseMemory::new(&Limits {
+        Arc::new(ResponseMemory::new(&ApiConfig {
             in_flight_max: 2,
             in_flight_bytes_max: MIB,
             answer_bytes_max: 8 * MIB,
             write_time_target: Duration::from_secs(1),
             scans_max: 1,
             streams_max: 1,
-            default_timeout: Duration::from_secs(1),
+            ..ApiConfig::default()
         }))
     }
 

@@ -85,14 +85,10 @@ async fn check_copying(
 
 /// The operations on mirrors and feeds.
 pub(crate) struct SyncService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl SyncService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// All syncs, by name.
     pub(crate) fn list(&self, caller: &Caller) -> Result<Vec<SyncStatus>, ServiceError> {
         let mirrors = self.context.node.mirrors();

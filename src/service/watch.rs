@@ -70,14 +70,10 @@ pub(crate) struct Watcher {
 
 /// Opens watches and watch streams.
 pub(crate) struct WatchService {
-    context: Arc<Context>,
+    pub(super) context: Arc<Context>,
 }
 
 impl WatchService {
-    pub(super) fn new(context: Arc<Context>) -> Self {
-        Self { context }
-    }
-
     /// Opens a watch, which ends once `closing` is cancelled.
     pub(crate) async fn open(
         &self,

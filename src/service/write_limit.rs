@@ -19,7 +19,8 @@ use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{timeout, timeout_at};
 
-use super::limits::{Limits, queue_deadline};
+use super::ApiConfig;
+use super::limits::queue_deadline;
 use super::overload::OverloadReason;
 use crate::clock::{self, Instant};
 use crate::net::Limiter;
@@ -138,7 +139,7 @@ pub(crate) struct WritePermit<'a> {
 impl WriteLimiter {
     /// A limit that keeps the write latency below the target. Its queues leave half of the requests in flight, and a
     /// quarter of their bytes, to other requests.
-    pub(crate) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &ApiConfig) -> Self {
         let overhead = limits.in_flight_max.saturating_mul(WRITE_OVERHEAD_BYTES);
         let limit_max = limits.in_flight_bytes_max.saturating_add(overhead);
         Self {
@@ -309,14 +310,14 @@ mod tests {
     const IN_FLIGHT_MAX: usize = 16;
 
     fn limiter(in_flight_bytes_max: usize) -> WriteLimiter {
-        WriteLimiter::new(&Limits {
+        WriteLimiter::new(&ApiConfig {
             in_flight_max: IN_FLIGHT_MAX,
             in_flight_bytes_max,
             answer_bytes_max: 0,
             write_time_target: TARGET,
             scans_max: 0,
             streams_max: 0,
-            default_timeout: Duration::ZERO,
+            ..ApiConfig::default()
         })
     }
 

@@ -326,9 +326,8 @@ async fn over_tls_a_client_certificate_names_the_user_and_plaintext_is_refused()
     let files = TlsFiles { certificate, key, authority: authority.clone(), clients: Some(authority.clone()) };
     let (listener, stop) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), CancellationToken::new());
     let address = listener.local_addr().unwrap();
-    let api = quorate::internals::harness::api(node.node.clone(), Default::default(), None);
     let tls = NodeTls::open(files, "n1", false).unwrap();
-    let serving = tokio::spawn(quorate::internals::listener::serve_with(Some(tls), listener, api, stop.clone()));
+    let serving = tokio::spawn(quorate::internals::harness::serve_tls(node.node.clone(), tls, listener, stop.clone()));
     for (user, status) in [("root", ""), ("nobody", "7")] {
         let issued = ca.client(&user.parse().unwrap(), 1).unwrap();
         let (certificate, key) = (save(user, &issued.certificate), save("user.key", &issued.key));

@@ -23,7 +23,7 @@ use crate::wire::{
 
 const USERS: &str = "/v1/auth/users/";
 const ROLES: &str = "/v1/auth/roles/";
-pub(super) const TOKENS: &str = "/v1/auth/tokens/";
+pub(in crate::api) const TOKENS: &str = "/v1/auth/tokens/";
 
 /// The largest body of a role. Only a few prefixes of the maximum length fit.
 const ROLE_BYTES_MAX: usize = 256 * 1024;

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
-use crate::api::config::TXN_BODY_BYTES_MAX;
 use crate::api::context::Api;
 use crate::api::request::body;
 use crate::api::request::call::{Call, DURABILITY, json_bytes};
 use crate::api::response::problem::{BodyErrorResponses, Failure, HttpError};
+use crate::service::TXN_BODY_BYTES_MAX;
 use crate::service::{OverloadReason, ServiceError};
 use crate::state::{OpReply, Txn};
 use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};

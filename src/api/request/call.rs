@@ -31,7 +31,7 @@ pub(super) const REVISION: HeaderName = HeaderName::from_static("quorate-revisio
 const STALENESS: HeaderName = HeaderName::from_static("quorate-staleness-ms");
 const TIMEOUT: HeaderName = HeaderName::from_static("quorate-timeout");
 const DETAILS: HeaderName = HeaderName::from_static("quorate-details");
-pub(in crate::api) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const PREFER: HeaderName = HeaderName::from_static("prefer");
 
@@ -66,7 +66,8 @@ pub(in crate::api) struct Call {
     pub(in crate::api) offsite: bool,
     /// The consistency of a read.
     pub(in crate::api) consistency: Option<&'static str>,
-    request_id: Option<HeaderValue>,
+    /// The client's own id, or the one that was generated for a problem document.
+    pub(in crate::api) request_id: Option<HeaderValue>,
     pub(in crate::api) idempotency_key: Option<RequestId>,
     /// Counts the request against the in-flight limit.
     pub(in crate::api) permit: Option<Permit>,
@@ -189,7 +190,7 @@ impl Call {
     }
 
     /// The request id for logs and problem documents: the client's, or a generated one.
-    pub(in crate::api) fn request_id(&mut self) -> HeaderValue {
+    fn request_id(&mut self) -> HeaderValue {
         self.request_id
             .get_or_insert_with(|| {
                 let generated = format!("{:016x}", rand::random::<u64>());
@@ -213,13 +214,15 @@ impl Call {
     }
 
     /// Turns a failure into its problem document, and sets the headers that every response carries.
-    pub(in crate::api) fn finish(mut self, api: &Api, result: Result<Response, Failure>) -> CompletedRequest {
-        let mut failure = None;
-        let mut response = result.unwrap_or_else(|error| {
-            let response = self.problem(api, &error);
-            failure = Some(error);
-            response
-        });
+    pub(in crate::api) fn finish(
+        &mut self,
+        api: &Api,
+        result: Result<Response, Failure>,
+    ) -> (Response, Option<Failure>) {
+        let (mut response, failure) = match result {
+            Ok(response) => (response, None),
+            Err(failure) => (self.problem(api, &failure), Some(failure)),
+        };
         let details = self.headers().get(&DETAILS).is_some_and(|value| value.as_bytes() == b"1");
         let is_unauthenticated = response.status() == StatusCode::UNAUTHORIZED;
         let headers = response.headers_mut();
@@ -248,7 +251,7 @@ impl Call {
         if self.head.method == Method::HEAD {
             leave_out_body(&mut response);
         }
-        CompletedRequest { call: self, response, failure }
+        (response, failure)
     }
 
     fn details(&self, api: &Api, headers: &mut HeaderMap) {
@@ -314,19 +317,6 @@ fn leave_out_body(response: &mut Response) {
     // In a 304 response, `Content-Length` would describe the unchanged value, so it must not be 0.
     if let Some(length) = body.size_hint().exact().filter(|_| response.status() != StatusCode::NOT_MODIFIED) {
         response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
-    }
-}
-
-/// A request and its response, for the log and the metrics.
-pub(in crate::api) struct CompletedRequest {
-    pub(in crate::api) call: Call,
-    pub(in crate::api) response: Response,
-    pub(in crate::api) failure: Option<Failure>,
-}
-
-impl CompletedRequest {
-    pub(in crate::api) fn method(&self) -> &Method {
-        &self.call.head.method
     }
 }
 

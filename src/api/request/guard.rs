@@ -10,9 +10,21 @@ use http::{Method, Version};
 use super::origin::AllowedOrigins;
 use super::precondition;
 use super::query::shown;
-use crate::api::config::{HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::api::response::problem::{Failure, HttpError};
 use crate::wire::Invalid;
+
+/// The most headers of a request.
+pub(crate) const HEADERS_MAX: usize = 64;
+
+/// The most bytes of a request's line and headers. A range with a cursor, all of it percent-encoded, fits.
+pub(in crate::api) const HEAD_BYTES_MAX: usize = 64 * 1024;
+
+/// hyper's hard limits are this multiple of ours, so that a request slightly over our limits gets a regular error
+/// response.
+pub(crate) const PARSER_FACTOR: usize = 2;
+
+/// The most bytes of a request's line and headers that hyper reads.
+pub(crate) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
 
 /// Checks the size, host, origin, preconditions and codings in the head of a request.
 ///

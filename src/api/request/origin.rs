@@ -5,7 +5,6 @@
 //! can point here.
 
 use http::request::Parts;
-use parking_lot::RwLock;
 use url::{Host, Url};
 
 /// Marks a request with an `Origin` header that arrived over TLS.
@@ -14,21 +13,21 @@ pub(crate) struct OverTls;
 
 /// The origins that the operator has named: the advertised client URL, and `--console-origin`.
 #[derive(Debug, Default)]
-pub(in crate::api) struct AllowedOrigins(RwLock<Vec<String>>);
+pub(in crate::api) struct AllowedOrigins(Vec<String>);
 
 impl AllowedOrigins {
-    /// Allows the origin of `url`. Anything but an HTTP or HTTPS URL is ignored.
-    pub(in crate::api) fn add(&self, url: &str) {
-        if let Some(url) = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "http" | "https")) {
-            self.0.write().push(url.origin().ascii_serialization());
-        }
+    /// The origins of these URLs. Anything but an HTTP or HTTPS URL is ignored.
+    pub(in crate::api) fn new(urls: &[&str]) -> Self {
+        let urls = urls.iter().filter_map(|url| Url::parse(url).ok());
+        let of_pages = urls.filter(|url| matches!(url.scheme(), "http" | "https"));
+        Self(of_pages.map(|url| url.origin().ascii_serialization()).collect())
     }
 
     /// Whether a page from `origin` may send this request, which is addressed to `host`.
     pub(in crate::api) fn allows(&self, origin: &[u8], host: &[u8], head: &Parts) -> bool {
         let (Ok(origin), Ok(host)) = (str::from_utf8(origin), str::from_utf8(host)) else { return false };
         // A proxy may have changed the scheme and the host of a named origin.
-        if self.0.read().iter().any(|allowed| allowed == origin) {
+        if self.0.iter().any(|allowed| allowed == origin) {
             return true;
         }
         let is_tls = head.extensions.get::<OverTls>().is_some();
@@ -83,10 +82,7 @@ mod tests {
 
     #[test]
     fn a_configured_origin_is_normalized_and_allowed_through_a_proxy() {
-        let allowed = AllowedOrigins::default();
-        for url in ["HTTPS://Console.Example:443/", "", "file:///x"] {
-            allowed.add(url);
-        }
+        let allowed = AllowedOrigins::new(&["HTTPS://Console.Example:443/", "", "file:///x"]);
         assert!(allows(&allowed, "https://console.example", "10.0.0.5:7480", false));
         for origin in ["http://console.example", "https://console.example:8443", "null", ""] {
             assert!(!allows(&allowed, origin, "console.example", false), "{origin}");

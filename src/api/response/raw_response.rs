@@ -9,7 +9,7 @@ use http::StatusCode;
 use http::header::{self, HeaderValue};
 
 use super::problem::{Failure, HttpError};
-use crate::api::config::{HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::api::request::guard::{HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::service::OverloadReason;
 use crate::wire::Problem;
 

@@ -38,7 +38,7 @@ fn short_timeouts() -> ApiConfig {
 }
 
 async fn start(config: ApiConfig) -> Server {
-    let admission = Arc::new(Admission::new(&config.service()));
+    let admission = Arc::new(Admission::new(&config));
     let body_timeout = config.body_timeout;
     let handler = move |request: Request| {
         let admission = Arc::clone(&admission);

@@ -35,7 +35,7 @@ impl AuditService {
         let Request { caller, deadline, operation: after } = request;
         self.context.authorize_export(&caller, deadline).await?;
         let permit = self.context.admission.streams.enter(1)?;
-        let log = self.audit_log().ok_or_else(|| ReadError::NotReady("it keeps no audit log".to_owned()))?.clone();
+        let log = self.auditor.as_ref().ok_or_else(|| ReadError::NotReady("it keeps no audit log".into()))?.log.clone();
         let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
         let next = log.position_after(after).await.map_err(unreadable)?;
         Ok(AuditReader { node: self.context.node.clone(), caller, log, next, _permit: permit })

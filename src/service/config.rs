@@ -1,32 +1,21 @@
-//! The limits and timeouts of the HTTP front end, with their defaults and valid ranges.
+//! The limits and timeouts of the client APIs, with their defaults and valid ranges.
 
 use std::time::Duration;
 
-use crate::service::{Limits, TIMEOUT_MAX};
 use crate::types::limits::{KEY_BYTES_MAX, TXN_BYTES_MAX, VALUE_BYTES_MAX};
 use crate::types::units::format_duration;
 
+/// The longest timeout that a caller may set for a request.
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+
 /// The most bytes of a transaction's JSON: base64 and escapes make it larger than what it holds.
-pub(super) const TXN_BODY_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
+pub(crate) const TXN_BODY_BYTES_MAX: usize = 2 * TXN_BYTES_MAX;
 
 /// The smallest allowed memory for responses, in bytes. A response that exceeds the memory is still sent, one at a
 /// time.
 const ANSWER_BYTES_MIN: usize = 64 * 1024;
 
-/// The most headers of a request.
-pub(crate) const HEADERS_MAX: usize = 64;
-
-/// The most bytes of a request's line and headers. A range with a cursor, all of it percent-encoded, fits.
-pub(super) const HEAD_BYTES_MAX: usize = 64 * 1024;
-
-/// hyper's hard limits are this multiple of ours, so that a request slightly over our limits gets a regular error
-/// response.
-pub(crate) const PARSER_FACTOR: usize = 2;
-
-/// The most bytes of a request's line and headers that hyper reads.
-pub(crate) const HEAD_BYTES_HARD_MAX: usize = HEAD_BYTES_MAX * PARSER_FACTOR;
-
-/// The limits and timeouts of the HTTP front end.
+/// The limits and timeouts of the client APIs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiConfig {
     /// The largest value, in bytes.
@@ -99,19 +88,6 @@ pub struct InvalidConfig {
 }
 
 impl ApiConfig {
-    /// The limits that all front ends share.
-    pub(crate) fn service(&self) -> Limits {
-        Limits {
-            in_flight_max: self.in_flight_max,
-            in_flight_bytes_max: self.in_flight_bytes_max,
-            answer_bytes_max: self.answer_bytes_max,
-            write_time_target: self.write_time_target,
-            scans_max: self.scans_max,
-            streams_max: self.streams_max,
-            default_timeout: self.default_timeout,
-        }
-    }
-
     /// Checks every setting against its bounds.
     ///
     /// # Errors

@@ -99,7 +99,7 @@ impl Call {
         self.ensure_ready_for(Access::Txn(&txn)).await?;
         self.service.keys.reserve_reply(self.request(&txn), &self.budget).await?;
         let bytes = txn.size().bytes;
-        let write = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
+        let write = Write { txn, bytes, offsite: false, idempotency_key: None };
         Ok(self.service.keys.write(self.request(write)).await?)
     }
 }

@@ -33,9 +33,6 @@ const TTL_TOO_LARGE: Error = Error::fixed(Code::OutOfRange, "etcdserver: too lar
 /// The keepalives that have arrived on a stream are renewed together, up to this many.
 const BATCH_KEEP_ALIVES_MAX: usize = 1_024;
 
-/// A leader of an earlier release renews only the first leases of a batch. The rest follow in steps of up to this many.
-const REST_KEEP_ALIVES_MAX: usize = 16;
-
 /// The most batches of one stream that wait for the leader.
 const BATCHES_MAX: usize = 4;
 
@@ -82,7 +79,7 @@ pub(super) async fn grant(call: Arc<Call>, request: LeaseGrantRequest) -> Result
 async fn revoke(call: Arc<Call>, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse, Error> {
     call.ensure_ready(None).await?;
     let request = call.request(LeaseId::from_signed(request.id));
-    let revoked = call.service.leases.revoke(request, None, false, call.has_client_deadline).await?;
+    let revoked = call.service.leases.revoke(request, None, call.has_client_deadline).await?;
     Ok(LeaseRevokeResponse { header: call.header(revoked.revision) })
 }
 
@@ -104,30 +101,22 @@ async fn keep_alive(call: Arc<Call>, requests: Messages<LeaseKeepAliveRequest>) 
     Ok(batches.buffered(BATCHES_MAX).try_flatten().map_err(resumable).boxed())
 }
 
-/// The responses to a batch of keepalives, then the error that ends the stream, if any.
-async fn renew(call: Arc<Call>, mut ids: Vec<i64>, invalid: Option<Error>) -> Result<Messages<Bytes>, Error> {
-    let first = if ids.is_empty() { stream::empty().boxed() } else { renew_first(&call, &mut ids, usize::MAX).await? };
-    let rest = stream::try_unfold((call, ids), |(call, mut ids)| async move {
-        if ids.is_empty() {
-            return Ok::<_, Error>(None);
-        }
-        Ok(Some((renew_first(&call, &mut ids, REST_KEEP_ALIVES_MAX).await?, (call, ids))))
-    });
-    Ok(first.chain(rest.try_flatten()).chain(stream::iter(invalid.map(Err))).boxed())
-}
-
-/// Renews up to `limit` leases, and removes them from `ids`. The TTL in a response is 0 if the lease does not exist.
-async fn renew_first(call: &Call, ids: &mut Vec<i64>, limit: usize) -> Result<Messages<Bytes>, Error> {
+/// The responses to a batch of keepalives, then the error that ends the stream, if any. The TTL in a response is 0 if the
+/// lease does not exist.
+async fn renew(call: Arc<Call>, ids: Vec<i64>, invalid: Option<Error>) -> Result<Messages<Bytes>, Error> {
+    if ids.is_empty() {
+        return Ok(stream::iter(invalid.map(Err)).boxed());
+    }
     call.ensure_ready(None).await?;
     // Read before the renewal, because a client may conclude that the lease was alive at this revision.
     let header = call.header(call.service.revision());
-    let leases = ids.iter().take(limit).copied().map(LeaseId::from_signed).collect();
+    let leases = ids.iter().copied().map(LeaseId::from_signed).collect();
     let renewals = call.service.leases.keep_leases(call.stream_request(leases)).await?;
-    let rest = ids.split_off(renewals.ttls.len());
-    let responses = std::mem::replace(ids, rest).into_iter().zip(renewals.ttls).map(move |(id, ttl)| {
+    let responses = ids.into_iter().zip(renewals.ttls).map(move |(id, ttl)| {
         Ok(encode(&LeaseKeepAliveResponse { header, id, ttl: ttl.map_or(0, |ttl| seconds(ttl.as_millis() as u64)) }))
     });
-    Ok(stream::iter(responses.chain(renewals.denial.map(|denial| Err(denial.into())))).boxed())
+    let error = renewals.denial.map(Error::from).or(invalid);
+    Ok(stream::iter(responses.chain(error.map(Err))).boxed())
 }
 
 async fn time_to_live(call: Arc<Call>, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse, Error> {

@@ -18,7 +18,6 @@ use crate::etcd_proto::etcdserverpb::{self as pb, AlarmType};
 use crate::host;
 use crate::node::{Role, SnapshotFile};
 use crate::service::{Permit, Request, RequestKind, ServiceError, SnapshotExport, SnapshotOptions, TIMEOUT_MAX};
-use crate::state::Level;
 use crate::types::{NodeId, Revision};
 
 pub(super) fn methods() -> Vec<Method> {
@@ -138,13 +137,7 @@ async fn snapshot(call: Arc<Call>, _: Messages<pb::SnapshotRequest>) -> Result<M
     let request =
         Request { deadline: call.service.deadline(Some(TIMEOUT_MAX)), ..call.request(SnapshotOptions::default()) };
     let SnapshotExport { snapshot, permit, .. } = call.service.backups.snapshot(request).await?;
-    let wants_database = call.service.etcd_config().snapshots;
-    let has_database = wants_database && snapshot.level() >= Level::ETCD_SNAPSHOTS;
-    if wants_database && !has_database {
-        tracing::warn!(
-            "sending a snapshot that etcdutl can't restore; run 'quorate level raise' to send etcd's format"
-        );
-    }
+    let has_database = call.service.etcd_config().snapshots;
     let file = open_snapshot(snapshot.clone(), has_database).await?;
     let next = move |mut download: Download| {
         let call = Arc::clone(&call);

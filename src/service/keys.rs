@@ -8,7 +8,7 @@ use super::context::Context;
 use super::stream_access::authorize;
 use super::{Caller, Request, ServiceError, Write};
 use crate::node::WriteError;
-use crate::state::{Level, OpReply, Permission, RequestId, TxnReply};
+use crate::state::{OpReply, Permission, RequestId, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 use crate::types::{KeyRange, Revision};
 
@@ -46,18 +46,11 @@ impl KeyService {
     /// that. A read-only transaction is served as a linearizable read.
     pub(crate) async fn write(&self, request: Request<Write>) -> Result<TxnReply, ServiceError> {
         let Request { caller, deadline, operation } = request;
-        let Write { txn, bytes, offsite, idempotency_key, keeps_level } = operation;
+        let Write { txn, bytes, offsite, idempotency_key } = operation;
         if let Some(trail) = &caller.trail {
             txn.for_each_access(&mut |right, keys| trail.note(&[right], keys));
         }
         let idempotency_key = idempotency_key.map(|id| RequestId { key: caller.scoped_idempotency_key(&id.key), ..id });
-        if keeps_level && (idempotency_key.is_some() || txn.is_extended() || txn.uses_lease()) {
-            self.context.node.require_level(Level::STORED_RESPONSES.max(Level::EXTENDED_TXNS))?;
-        }
-        if txn.grants_large_lease_id() {
-            // A member of an earlier release could neither renew nor revoke a lease with such a large id.
-            self.context.node.require_level(Level::CHECKED_APPLY)?;
-        }
         if txn.may_grant_lease() && !self.context.client_memory.has_space_for_lease() {
             Box::pin(self.refuse_new_leases(&caller, &txn, idempotency_key.clone(), deadline)).await?;
         }

@@ -46,8 +46,7 @@ pub(crate) struct LeaseStatus {
 
 /// The result of renewing several leases.
 pub(crate) struct Renewals {
-    /// The TTL of each lease, in order; `None` if it does not exist. A leader of an earlier release renews only the
-    /// first few.
+    /// The TTL of each lease, in order; `None` if it does not exist.
     pub(crate) ttls: Vec<Option<Duration>>,
     /// The denial that stopped the renewals, for the first lease that has no entry in `ttls`.
     pub(crate) denial: Option<ServiceError>,
@@ -229,7 +228,6 @@ impl LeaseService {
             }
         }
         let times = self.context.node.keep_leases_alive(&leases, deadline).await?;
-        let denial = denial.filter(|_| times.len() == leases.len());
         Ok(Renewals { ttls: times.into_iter().map(|time| time.map(|time| time.ttl)).collect(), denial })
     }
 

@@ -102,8 +102,8 @@ fn key_of(name: &[u8], lease: LeaseId) -> Result<Key, LockError> {
         .map_err(|error| LockError::Name(error.to_string()))
 }
 
-/// Whether a key is a claim that lost its lease. A mirror below format level 9 leaves these, and so did
-/// `restore --prefix` of earlier releases. Such a claim has no holder and never expires, so it must not block the lock.
+/// Whether a key is a claim that lost its lease. Stored data has these from mirrors below format level 9, and
+/// from `restore --prefix` of earlier releases. Such a claim has no holder and never expires, so it must not block the lock.
 fn is_orphaned_claim(name: &[u8], key: &[u8], lease: LeaseId) -> bool {
     // A random lease id has 10 to 16 hexadecimal digits. A shorter suffix is more likely a client's own key.
     let is_id =
@@ -204,7 +204,7 @@ pub(crate) struct LockService {
 
 impl LockService {
     async fn write_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
-        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None, keeps_level: false };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: None };
         self.keys.write(Request { caller: caller.clone(), deadline, operation }).await
     }
 

@@ -53,8 +53,6 @@ pub(crate) struct Write {
     pub(crate) offsite: bool,
     /// A retry with the same key is not applied again.
     pub(crate) idempotency_key: Option<RequestId>,
-    /// Whether to reject the write instead of raising the format level for it.
-    pub(crate) keeps_level: bool,
 }
 
 /// How a request ended, in the terms of its front end.

@@ -10,7 +10,7 @@ use super::context::Context;
 use super::{Caller, Request, ServiceError};
 use crate::clock::Instant;
 use crate::node::{Node, SourceStatus, StandbyWarning, SyncCheck, WriteError};
-use crate::state::{Denial, EntryKind, Level, Mirror, MirrorChange, MirrorRejection, Rejection, UserChange};
+use crate::state::{Denial, EntryKind, Mirror, MirrorChange, MirrorRejection, Rejection, UserChange};
 use crate::types::Revision;
 
 /// A sync and its progress, as this node knows it.
@@ -74,7 +74,6 @@ async fn check_copying(
     allows_loop: bool,
     deadline: Instant,
 ) -> Result<(), ServiceError> {
-    node.require_level(Level::USER_COPIES)?;
     let users = node.applied_users()?;
     if users.copying_sync() == Some(name) {
         return Ok(());
@@ -191,7 +190,6 @@ impl SyncService {
                 MirrorChange::Switch { name: name.to_owned() }
             }
             SyncAction::CopyUsers(copies) => {
-                node.require_level(Level::USER_COPIES)?;
                 if copies {
                     check_copying(&node, name, &before.mirror.declaration, false, deadline).await?;
                 }
@@ -209,13 +207,11 @@ impl SyncService {
         Ok(SyncStatus { lost_leases, ..self.sync_status(name).unwrap_or(before) })
     }
 
-    /// Whether a mirror has not recorded its source's leases although the format level allows it. That happens if the
-    /// source became unreachable before the level was raised.
+    /// Whether a mirror has not recorded its source's leases. That happens if it was copying at an old format level,
+    /// and its source has been unreachable since.
     fn lacks_leases(&self, status: &SyncStatus) -> bool {
         let has_copied = !status.mirror.is_feed() && status.mirror.progress.source.is_some();
-        has_copied
-            && self.context.node.applied_level() >= Level::CHECKED_APPLY
-            && !self.context.node.mirrors().has_source_leases(&status.name)
+        has_copied && !self.context.node.mirrors().has_source_leases(&status.name)
     }
 
     fn sync_status(&self, name: &str) -> Result<SyncStatus, ServiceError> {

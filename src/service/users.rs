@@ -18,8 +18,7 @@ use super::{Caller, Credentials, Freshness, NewToken, Request, ServiceError, is_
 use crate::clock::Instant;
 use crate::node::Node;
 use crate::state::{
-    ADMIN_ROLE, Denial, KeyScope, KeySpan, Level, Permission, Principal, ScopedGrant, Token, User, UserChange,
-    UserEdit, Users,
+    ADMIN_ROLE, Denial, KeyScope, KeySpan, Permission, Principal, ScopedGrant, Token, User, UserChange, UserEdit, Users,
 };
 
 /// The shortest password, in characters.
@@ -206,7 +205,6 @@ impl UserService {
         // succeeds, and the loser of two concurrent ones gets a conflict.
         self.context.node.catch_up_before_change(deadline).await?;
         self.context.check_setup_secret(&caller)?;
-        self.check_level(&change)?;
         self.context.node.on_behalf_of(caller.principal).change_users(change, deadline).await?;
         let users = self.context.node.users();
         let is_admin =
@@ -386,7 +384,7 @@ impl UserService {
         request: Request<(&str, Vec<ScopedGrant>)>,
     ) -> Result<Vec<ScopedGrant>, ServiceError> {
         let Request { caller, deadline, operation: (name, grants) } = request;
-        // Permissions on prefixes alone need no format level 9.
+        // Only an edit can hold permissions on single keys and ranges.
         let change = match grants.iter().map(ScopedGrant::on_prefix).collect() {
             Some(grants) => UserChange::SetRole { name: name.to_owned(), grants },
             None => UserChange::Edit(UserEdit::SetRole { name: name.to_owned(), grants: grants.clone() }),
@@ -472,7 +470,6 @@ impl UserService {
         deadline: Instant,
     ) -> Result<Users, ServiceError> {
         let node = self.context.authorize_change(caller, deadline).await?;
-        self.check_level(&change)?;
         let before = node.users();
         if change.enables_auth() && !self.context.etcd.short_passwords {
             before.check_enabling_without_certificates(&change)?;
@@ -483,20 +480,6 @@ impl UserService {
         }
         node.change_users(change, deadline).await?;
         Ok(before)
-    }
-
-    /// Fails if the change needs a format level above `Level::USERS` that the cluster lacks. Only the operator may
-    /// raise the level that far, because it rules out a downgrade.
-    fn check_level(&self, change: &UserChange) -> Result<(), ServiceError> {
-        let needed = match change {
-            // Below that level, `apply` takes a disabled password for a usable one, and could lock out all administrators.
-            UserChange::Edit(UserEdit::SetPassword { password, .. }) if password.is_empty() => Level::ETCD_AUTH,
-            _ => change.required_level(),
-        };
-        if needed > Level::USERS {
-            self.context.node.require_level(needed)?;
-        }
-        Ok(())
     }
 
     /// Checks the caller's credential against every acknowledged change. Returns the node handle whose commands carry

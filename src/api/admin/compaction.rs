@@ -15,16 +15,13 @@ use crate::wire::{CompactReply, CompactRequest, Problem};
 ///
 /// Removes versions of keys that were current only before the revision. Reads at earlier revisions then return 410.
 /// Current values are kept, whatever their revision. Changes that a feed has yet to deliver are compacted after their
-/// delivery. A cluster at format level 1 is raised to level 2; after that, no member can be downgraded to a version
-/// without it.
+/// delivery.
 #[utoipa::path(post, path = "/v1/compact", tag = "keys", params(
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = CompactRequest), responses(
     BodyErrorResponses,
     (status = 200, description = "history is compacted up to `compacted_revision`", body = CompactReply),
     (status = 400, description = "bad_request: also for a revision that does not exist yet",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: a member does not support compaction, or does not respond",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]

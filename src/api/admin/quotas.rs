@@ -49,8 +49,7 @@ pub(in crate::api) async fn list_quotas(api: &Api, call: &Call) -> Result<Respon
     (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
-        respond",
+    (status = 409, description = "conflict: usage exceeds the limit",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -95,8 +94,7 @@ pub(in crate::api) async fn get_quota(api: &Api, call: &Call) -> Result<Response
 /// A write that would raise the bytes of keys and values under the prefix above the limit is rejected entirely, with
 /// 507 quota_exceeded. Other writes are unaffected. Quotas can be nested, and each is enforced. Existing keys are
 /// counted while writes continue, and the response waits for the count until its deadline. Unless it is forced, a limit
-/// below the usage is rejected, or removed again if the count ends after the deadline. A cluster below format level 3
-/// is raised to it; after that, no member can be downgraded to a version without it.
+/// below the usage is rejected, or removed again if the count ends after the deadline.
 #[utoipa::path(put, path = "/v1/quotas/{prefix}", tag = "keys", params(
     ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
     ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
@@ -106,8 +104,7 @@ pub(in crate::api) async fn get_quota(api: &Api, call: &Call) -> Result<Response
     (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: usage exceeds the limit, or a member does not support quotas or does not \
-        respond",
+    (status = 409, description = "conflict: usage exceeds the limit",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]

@@ -143,14 +143,13 @@ pub(in crate::api) async fn check_standby(api: &Api, call: &Call) -> Result<Resp
 /// With a `sink`, the sync sends every key and then every change to a webhook, NATS or Kafka, as CloudEvents, at least
 /// once and in order per key.
 ///
-/// `overwrite` also replaces a sync of the same name, if it writes the same keys. Requires format level 6, or 7 for a
-/// sink; a cluster below that level is raised to it.
+/// `overwrite` also replaces a sync of the same name, if it writes the same keys.
 #[utoipa::path(put, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "the name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
     ("overwrite" = Option<bool>, Query, description = "proceed even if keys exist; keys that the source lacks are \
         deleted"),
     ("copy_users" = Option<bool>, Query, description = "also copy the source's users, roles and tokens; requires \
-        format level 12, and an administrator's token for the source"),
+        an administrator's token for the source"),
     ("dry_run" = Option<bool>, Query, description = "only check that this node has the files, and can read and watch the source"),
     ("paused" = Option<bool>, Query, description = "create the sync paused: it only blocks other writers until it is \
         resumed"),
@@ -160,8 +159,7 @@ pub(in crate::api) async fn check_standby(api: &Api, call: &Call) -> Result<Resp
     (status = 200, description = "the dry run passed; nothing was changed", body = SyncDeclaration),
     (status = 201, description = "the sync was created", body = SyncInfo),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or a prefix is in use, keys exist, or a member does not support \
-        syncs or does not respond", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or a prefix is in use, or keys exist", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {

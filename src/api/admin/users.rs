@@ -105,13 +105,12 @@ pub(in crate::api) async fn get_permissions(api: &Api, call: &Call) -> Result<Re
 /// Enable authentication
 ///
 /// Creates the first administrator in the same step and returns that user's token, so nobody is locked out. Of two
-/// concurrent requests, one is rejected. Requires format level 5; a cluster below that level is raised to it.
+/// concurrent requests, one is rejected.
 #[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
     BodyErrorResponses,
     (status = 201, description = "authentication is enabled; the token is shown only this once", body = NewTokenReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is already enabled, or a member does not support it or \
-        does not respond",
+    (status = 409, description = "conflict: authentication is already enabled",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -191,8 +190,7 @@ pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response,
 
 /// Create or change a user
 ///
-/// A name of the form `claim:CLAIM=VALUE` is a claim mapping: every JWT whose claim has that value gets its roles. A
-/// name with more than 64 characters, or with others than a-z, A-Z, 0-9, '.', '_' and '-', requires format level 9.
+/// A name of the form `claim:CLAIM=VALUE` is a claim mapping: every JWT whose claim has that value gets its roles.
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "the user name, percent-encoded: 1 to 255 bytes without spaces"),
 ), request_body(content = SetUserRequest), responses(
@@ -201,7 +199,7 @@ pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response,
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found: a role", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no administrator would be left, or the format level is too low",
+    (status = 409, description = "conflict: no administrator would be left",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -216,7 +214,7 @@ pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Resu
 /// Grant and revoke roles of a user
 ///
 /// The change is atomic, and keeps the roles that it does not name. Concurrent changes therefore never overwrite
-/// each other. Requires format level 10.
+/// each other.
 #[utoipa::path(patch, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "the user name, percent-encoded"),
 ), request_body(content = UserPatch), responses(
@@ -226,7 +224,7 @@ pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Resu
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the user lacks one of the roles to revoke, the user to create exists, \
-        no administrator would be left, or the format level is too low",
+        or no administrator would be left",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -291,7 +289,7 @@ pub(in crate::api) async fn get_role(api: &Api, call: &Call) -> Result<Response,
 /// Create or change a role
 ///
 /// The change applies at once to all users with the role, and to their open watches. It replaces both `rights` and
-/// `ranges`. Permissions on single keys and ranges require format level 9.
+/// `ranges`.
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = RoleRights), responses(
@@ -319,7 +317,7 @@ pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Resu
 /// Grant and revoke permissions of a role
 ///
 /// The change is atomic, and keeps the permissions that it does not name. Concurrent changes therefore never overwrite
-/// each other. Requires format level 10.
+/// each other.
 #[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name, percent-encoded"),
 ), request_body(content = RolePatch), responses(
@@ -328,8 +326,7 @@ pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Resu
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the role lacks one of the permissions to revoke, the role to create exists, \
-        or the format level is too low",
+    (status = 409, description = "conflict: the role lacks one of the permissions to revoke, or the role to create exists",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
@@ -422,7 +419,7 @@ pub(in crate::api) async fn delete_token(api: &Api, call: &Call) -> Result<Respo
 #[utoipa::path(get, path = "/v1/auth/export", tag = "users", responses(
     (status = 200, description = "the version, by a linearizable read", body = UserExportReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+    (status = 409, description = "conflict: authentication is disabled",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result<Response, Failure> {
@@ -438,7 +435,7 @@ pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result
     BodyErrorResponses,
     (status = 200, description = "the version and some parts, by a linearizable read", body = UserExportReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is disabled, or the format level is below 12",
+    (status = 409, description = "conflict: authentication is disabled",
         body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn export_users(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {

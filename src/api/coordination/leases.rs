@@ -105,7 +105,7 @@ pub(in crate::api) async fn list_leases(api: &Api, call: &mut Call) -> Result<Re
 /// Grant a lease
 ///
 /// Keys attached to the lease (`PUT /v1/kv/{key}?lease=`) are deleted together if it is not kept alive within its TTL.
-/// The TTL restarts when the leader changes, so a lease never expires early. Requires format level 4.
+/// The TTL restarts when the leader changes, so a lease never expires early.
 #[utoipa::path(post, path = "/v1/leases", tag = "leases", params(
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
@@ -114,7 +114,7 @@ pub(in crate::api) async fn list_leases(api: &Api, call: &mut Call) -> Result<Re
     BodyErrorResponses,
     (status = 201, description = "granted", body = LeaseReply),
     (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the id is in use, or a member does not support leases or does not respond",
+    (status = 409, description = "conflict: the id is in use",
         body = Problem, content_type = "application/problem+json"),
     (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
@@ -189,9 +189,8 @@ pub(in crate::api) async fn delete_lease(api: &Api, call: &mut Call) -> Result<R
     let lease = id(call, "")?;
     call.note_idempotency_key(b"")?;
     let request = call.request(api, lease)?;
-    let keeps_level = call.prefers("keep-level");
     let has_deadline = call.timeout()?.is_some();
-    let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), keeps_level, has_deadline).await;
+    let revoked = api.service().leases.revoke(request, call.idempotency_key.clone(), has_deadline).await;
     if let Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) = &revoked {
         call.revision = Some(*revision);
     }

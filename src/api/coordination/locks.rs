@@ -69,7 +69,7 @@ pub(in crate::api) async fn get_lock(api: &Api, call: &Call) -> Result<Response,
 /// The lock uses a new lease or an existing one. Keep the lease alive as long as the lock is needed. Waiters get the
 /// lock in arrival order. With an existing lease, a waiter that times out keeps its position until it asks again,
 /// releases the lock, or the lease ends. A lease can expire while its holder is paused, so services that the holder
-/// calls should check the fencing token. Requires format level 4.
+/// calls should check the fencing token.
 #[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(
     ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
 ), request_body(content = LockRequest), responses(
@@ -77,7 +77,7 @@ pub(in crate::api) async fn get_lock(api: &Api, call: &Call) -> Result<Response,
     (status = 200, description = "the lock is held", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held; conflict: a member does not support leases or does not respond",
+    (status = 409, description = "lock_held; conflict: a key under this name is not a lock key",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
@@ -203,8 +203,7 @@ impl ElectionWatch {
     (status = 200, description = "the candidate is the leader", body = LockReply),
     (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held: another candidate is the leader; conflict: a member does not support \
-        leases or does not respond",
+    (status = 409, description = "lock_held: another candidate is the leader; conflict: a key under this name is not a lock key",
         body = Problem, content_type = "application/problem+json"),
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
     (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),

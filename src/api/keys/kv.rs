@@ -209,7 +209,7 @@ fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
     ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding; keep-level: respond with 409 instead of raising the format level"),
+        forwarding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = RawBytes, content_type = "application/octet-stream"), responses(
     BodyErrorResponses,
@@ -267,7 +267,7 @@ pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> R
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
     ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding; keep-level: respond with 409 instead of raising the format level"),
+        forwarding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "deleted", body = DeleteReply),
@@ -313,7 +313,7 @@ pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Res
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
     ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding; keep-level: respond with 409 instead of raising the format level"),
+        forwarding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), responses(
     (status = 200, description = "deleted", body = DeleteReply),

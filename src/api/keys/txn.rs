@@ -22,17 +22,13 @@ const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
 ///
 /// All comparisons are evaluated at one point in the order of writes. Then the operations of one branch run in order,
 /// atomically, under one revision. All ranges together may visit 100,000 keys, including keys counted beyond a limit.
-///
-/// Format level 4 is required for comparisons over ranges, nested transactions, `prev`, `keep_value`, `keep_lease`, and
-/// gets with options other than a limit and `keys_only`. A cluster below that level is raised to it; after that, no
-/// member can be downgraded to a version without it.
 #[utoipa::path(post, path = "/v1/txn", tag = "keys", params(
     ("durability" = Option<String>, Query,
         description = "quorum (default), or offsite: respond only once the write is archived off-site"),
     ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
         applied again"),
     ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding; keep-level: respond with 409 instead of raising the format level"),
+        forwarding"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
 ), request_body(content = TxnRequest), responses(
     BodyErrorResponses,
@@ -42,8 +38,7 @@ const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
         body = Problem, content_type = "application/problem+json"),
     (status = 404, description = "key_not_found: keep_value or keep_lease on a key that does not exist",
         body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: off-site durability is unavailable, or a member does not support the \
-        required format level",
+    (status = 409, description = "conflict: off-site durability is unavailable",
         body = Problem, content_type = "application/problem+json"),
     (status = 410, description = "revision_compacted: a get reads a compacted revision",
         body = Problem, content_type = "application/problem+json"),

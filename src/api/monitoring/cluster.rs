@@ -95,7 +95,7 @@ pub(in crate::api) async fn post_leader(api: &Api, call: &mut Call, body: Body) 
     (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 2}").await?;
+    let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 12}").await?;
     let level = api.service().members.raise_level(call.request(api, Level::new(parsed.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
 }

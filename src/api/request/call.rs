@@ -337,8 +337,7 @@ impl Call {
     /// Proposes a transaction. `bytes` is the size of the request, for the adaptive write limit.
     pub(in crate::api) async fn write(&mut self, api: &Api, txn: Txn, bytes: usize) -> Result<TxnReply, Failure> {
         let idempotency_key = self.idempotency_key.clone();
-        let keeps_level = self.prefers("keep-level");
-        let operation = Write { txn, bytes, offsite: self.offsite, idempotency_key, keeps_level };
+        let operation = Write { txn, bytes, offsite: self.offsite, idempotency_key };
         let outcome = api.service().keys.write(self.request(api, operation)?).await;
         if let Ok(TxnReply { revision, .. }) | Err(ServiceError::Write(WriteError::NotOffsite { revision, .. })) =
             &outcome

@@ -17,7 +17,7 @@ use crate::host::tasks::Task;
 use crate::node::Node;
 use crate::service::ServiceError;
 use crate::service::caller::SessionUse;
-use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
+use crate::state::{SESSION_PREFIX, Token, UserChange, UserEdit};
 use crate::types::WallTime;
 
 /// The bounds of the time between two rounds of the task, which is otherwise an eighth of the TTL.
@@ -56,11 +56,6 @@ impl SessionExtender {
         Self { node, ttl, last_uses: Mutex::default(), round: tokio::sync::Mutex::default(), task: Once::new() }
     }
 
-    /// Whether the cluster's format level allows extensions.
-    pub(in crate::service) fn is_active(&self) -> bool {
-        self.node.require_level(Level::ETCD_AUTH).is_ok()
-    }
-
     fn interval(&self) -> Duration {
         (self.ttl / 8).clamp(INTERVAL_MIN, INTERVAL_MAX)
     }
@@ -84,7 +79,7 @@ impl SessionExtender {
             last_uses.insert(id.to_owned(), Arc::new(Mutex::new(clock::now())));
         }
         let last_use = last_uses.get(id)?;
-        (is_valid || self.is_active() && idle_time(last_use) < self.ttl).then(|| SessionUse(Arc::clone(last_use)))
+        (is_valid || idle_time(last_use) < self.ttl).then(|| SessionUse(Arc::clone(last_use)))
     }
 
     /// The new expiries that are due. Forgets the tokens that are idle.
@@ -106,11 +101,7 @@ impl SessionExtender {
     pub(in crate::service) async fn extend(&self, deadline: Instant) -> Result<(), ServiceError> {
         let round = tokio::time::timeout_at(deadline, self.round.lock()).await;
         let _round = round.map_err(|_| ServiceError::DeadlinePassed)?;
-        let due = self.due();
-        if !self.is_active() {
-            return Ok(());
-        }
-        for expiries in due.chunks(TOKENS_AT_ONCE) {
+        for expiries in self.due().chunks(TOKENS_AT_ONCE) {
             let edit = UserEdit::ExtendSessions { expiries: expiries.to_vec() };
             if let Err(error) = self.node.change_users(UserChange::Edit(edit), deadline).await {
                 tracing::debug!(%error, "can't extend session tokens; retrying");

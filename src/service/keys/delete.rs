@@ -130,7 +130,7 @@ impl KeyService {
     ) -> Result<Deletion, ServiceError> {
         let txn = Txn { success: vec![TxnOp::Delete { selector: Selector::Range(range) }], ..Txn::default() };
         let bytes = txn.size().bytes;
-        let operation = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
+        let operation = Write { txn, bytes, offsite: false, idempotency_key: None };
         let reply = self.write(Request { caller: caller.clone(), deadline, operation }).await?;
         match reply.responses[..] {
             [OpReply::Delete { deleted }] => Ok(Deletion { deleted, revision: reply.revision }),

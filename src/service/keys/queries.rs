@@ -12,7 +12,7 @@ use crate::host::{self, page_cache};
 use crate::node::{Consistency, ReadError, WriteError};
 use crate::service::{Caller, Freshness, Request, ResponseBudget, ServiceError};
 use crate::state::{
-    INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, Level, Permission, Principal, Query, QueryBudget, QueryError,
+    INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, Permission, Principal, Query, QueryBudget, QueryError,
     QueryResult, Record, Rejection, SizeLimits, StateView, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError,
     put_replies_bytes,
 };
@@ -204,7 +204,6 @@ impl KeyService {
         if self.has_first_revision() {
             return Ok(());
         }
-        self.context.node.require_level(Level::CHECKED_APPLY)?;
         // An empty transaction from `Principal::System` advances the store to revision 1.
         self.context.node.write(Txn::default(), Principal::System, None, deadline).await?;
         Ok(self.context.node.catch_up_before_change(deadline).await?)

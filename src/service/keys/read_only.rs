@@ -10,7 +10,7 @@ use super::queries::read_error;
 use crate::clock::{self, Instant};
 use crate::node::{ReadError, WriteError};
 use crate::service::{Caller, ServiceError};
-use crate::state::{INLINE_COST_MAX, Level, PastReads, Rejection, RequestId, Txn, TxnReply};
+use crate::state::{INLINE_COST_MAX, PastReads, Rejection, RequestId, Txn, TxnReply};
 use crate::telemetry::stages::{self, Stage};
 
 impl KeyService {
@@ -50,12 +50,7 @@ impl KeyService {
 
     /// Whether a transaction that goes through the log has ranges at past revisions that `apply` need not read.
     pub(super) fn reads_past_ranges_first(&self, txn: &Txn, is_stored: bool) -> bool {
-        txn.reads_past_ranges()
-            && if is_stored {
-                self.context.node.require_level(Level::CARRIED_READS).is_ok()
-            } else {
-                !txn.is_read_only()
-            }
+        txn.reads_past_ranges() && (is_stored || !txn.is_read_only())
     }
 
     /// Reads the ranges at past revisions of a write. Returns the transaction and the idempotency key to propose, and

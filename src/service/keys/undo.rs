@@ -8,8 +8,8 @@ use crate::clock;
 use crate::node::{ReadError, WriteError};
 use crate::service::{Freshness, Request, ServiceError, Write};
 use crate::state::{
-    ALL_OR_NOTHING_KEYS_MAX, BatchSize, Denial, Permission, Rejection, StateView, Undo, UndoAction, UndoOptions,
-    UndoPage, UndoPageKind,
+    ALL_OR_NOTHING_KEYS_MAX, Denial, Permission, Rejection, StateView, Undo, UndoAction, UndoOptions, UndoPage,
+    UndoPageKind,
 };
 use crate::types::{KeyRange, Revision, WallTime};
 
@@ -64,8 +64,7 @@ fn check_all_or_nothing(page: &UndoPage) -> Result<(), Denial> {
     if !page.is_single_transaction {
         return Err(Denial::Conflict(format!(
             "this all-or-nothing undo is too large for one transaction (at most 8 MiB and {ALL_OR_NOTHING_KEYS_MAX} \
-             keys, or {} below format level 10), so nothing was changed; allow a partial undo to write batches",
-            BatchSize::OPERATIONS_MAX
+             keys), so nothing was changed; allow a partial undo to write batches"
         )));
     }
     Ok(())
@@ -106,7 +105,7 @@ impl KeyService {
                 return self.await_repeated_offsite(result, &request).await;
             }
             let bytes = txn.size().bytes;
-            let operation = Write { txn, bytes, offsite: false, idempotency_key: None, keeps_level: false };
+            let operation = Write { txn, bytes, offsite: false, idempotency_key: None };
             match self.write(Request { caller: caller.clone(), deadline, operation }).await {
                 Ok(reply) if reply.succeeded => {
                     return self

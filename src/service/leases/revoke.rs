@@ -40,18 +40,17 @@ fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
 }
 
 impl LeaseService {
-    /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` and `keeps_level` are those of a
-    /// [`Write`]. Unless the client set the deadline, each part has the default timeout, up to [`TIMEOUT_MAX`] in all.
+    /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` is that of a [`Write`].
+    /// Unless the client set the deadline, each part has the default timeout, up to [`TIMEOUT_MAX`] in all.
     pub(crate) async fn revoke(
         &self,
         request: Request<LeaseId>,
         idempotency_key: Option<RequestId>,
-        keeps_level: bool,
         has_client_deadline: bool,
     ) -> Result<Revocation, ServiceError> {
         let Request { caller, deadline, operation: lease } = request;
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
-        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone(), keeps_level };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone() };
         let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
         let mut revocation = Revocation::default();
         let mut part = 0_u64;
@@ -98,7 +97,7 @@ impl LeaseService {
         };
         let Some(txn) = txn else { return Ok(None) };
         // The caller need not be authorized to read the key that the transaction compares.
-        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key, keeps_level: false };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key };
         self.keys.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
     }
 }

@@ -6,7 +6,7 @@ use super::UserService;
 use crate::clock;
 use crate::host;
 use crate::service::{Freshness, Request, ServiceError};
-use crate::state::{Denial, Level, UserExport, Users};
+use crate::state::{Denial, UserExport, Users};
 use crate::types::ClusterId;
 
 /// The last export, and the users that it was made from. Mirrors ask every second, and users rarely change.
@@ -34,8 +34,6 @@ impl UserService {
             let why = "users are exported only while authentication is enabled; run 'quorate auth enable' there";
             return Err(Denial::Conflict(why.to_owned()).into());
         }
-        // From that level on, every member has this operation.
-        node.require_level(Level::USER_COPIES)?;
         let mut cached = self.exports.0.lock().await;
         let unchanged = cached.as_ref().filter(|(known, _)| known.is_copy_of(&users));
         let export = match unchanged.map(|(_, export)| Arc::clone(export)) {

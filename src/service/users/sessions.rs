@@ -19,10 +19,10 @@ use sha2::{Digest, Sha256};
 
 use super::{SIGN_IN_TTL, UserService};
 use crate::clock::{self, Instant};
-use crate::service::access::extension::{SessionExtender, from_now};
+use crate::service::access::extension::from_now;
 use crate::service::access::{CACHE_ENTRIES_MAX, CACHE_TTL, TOKEN_PREFIX, cache_key, find_token, insert_bounded};
 use crate::service::{Caller, Credentials, NewToken, Request, ServiceError};
-use crate::state::{Level, SESSION_PREFIX, Token, UserChange, UserEdit};
+use crate::state::{SESSION_PREFIX, Token, UserChange, UserEdit};
 use crate::types::WallTime;
 
 /// The id and the secret that were last derived from one password. Its lock makes concurrent sign-ins share that work.
@@ -59,7 +59,6 @@ impl UserService {
         if !self.is_auth_enabled(deadline).await? {
             return Ok(self.context.is_setup_secret(&Credentials::Token(password.clone())).then_some(password));
         }
-        self.context.node.require_level(Level::CHECKED_APPLY)?;
         let users = self.context.node.applied_users()?;
         let stored = users.user(&user).and_then(|user| user.password.as_deref());
         let derived = self.sessions.entry(cache_key(&user, &password, stored));
@@ -67,7 +66,7 @@ impl UserService {
         let derived = &mut *derived.map_err(|_| ServiceError::DeadlinePassed)?;
         let credentials = Credentials::Password { user: user.clone(), password: password.clone() };
         self.authenticator.authenticate(&mut caller, credentials, deadline).await?;
-        let wanted = if self.extender().is_some() { clock::wall() } else { from_now(SIGN_IN_TTL) };
+        let wanted = if self.authenticator.extender.is_some() { clock::wall() } else { from_now(SIGN_IN_TTL) };
         if let Some(token) = self.newest_session(&user, &password, wanted, derived, deadline).await? {
             return Ok(Some(token));
         }
@@ -75,10 +74,6 @@ impl UserService {
         // A sign-in through another node may have come first.
         let token = self.newest_session(&user, &password, clock::wall(), derived, deadline).await?;
         Ok(Some(token.ok_or(ServiceError::DeadlinePassed)?))
-    }
-
-    fn extender(&self) -> Option<&Arc<SessionExtender>> {
-        self.authenticator.extender.as_ref().filter(|extender| extender.is_active())
     }
 
     /// The user's newest session token, if it is derived from this password and is valid until `wanted`.
@@ -96,7 +91,7 @@ impl UserService {
         };
         let text = format!("{TOKEN_PREFIX}{id}_{}", self.session_secret(id, password, derived).await?);
         let Some((_, token)) = find_token(&users, &text) else { return Ok(None) };
-        if let Some(extender) = self.extender() {
+        if let Some(extender) = &self.authenticator.extender {
             let Some(_in_use) = extender.note_use(id, token) else { return Ok(None) };
             // The client counts on a full TTL, even if this member fails.
             if !token.is_valid_at(from_now(extender.ttl)) {
@@ -120,7 +115,7 @@ impl UserService {
         let random = NewToken::new(user, None, None, "etcd clients".to_owned())?;
         let id = format!("{SESSION_PREFIX}{}", random.id);
         let digest = Sha256::digest(self.session_secret(&id, password, derived).await?).into();
-        let ttl = self.extender().map_or(SIGN_IN_TTL, |extender| extender.ttl);
+        let ttl = self.authenticator.extender.as_ref().map_or(SIGN_IN_TTL, |extender| extender.ttl);
         let token = Token { digest, expires: Some(from_now(ttl.saturating_mul(2))), ..random.token };
         let change = UserChange::Edit(UserEdit::AddSession { id, token, after });
         Ok(self.context.node.on_behalf_of(caller.principal.clone()).change_users(change, deadline).await?)

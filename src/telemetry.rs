@@ -29,12 +29,15 @@ mod zap;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
-/// The shared bucket bounds of latency histograms, in seconds, from a loopback call to a timeout. The HTTP and gRPC
-/// request histograms have their own.
+/// The shared bucket bounds of latency histograms, in seconds, from a loopback call to a timeout.
 const LATENCY_BUCKETS: [f64; 17] = [
     0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002, 0.004, 0.008, 0.015, 0.03, 0.06, 0.125, 0.25, 0.5, 1.0, 2.5,
     10.0,
 ];
+
+/// The bucket bounds of the HTTP and gRPC request histograms, in seconds.
+pub(crate) const REQUEST_BUCKETS: [f64; 16] =
+    [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];
 
 /// The upper bounds of every histogram of counts: entries in a batch, commands in a round.
 const COUNT_BUCKETS: [f64; 13] =

@@ -14,10 +14,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::service::{Admission, ClientMemory};
-
-/// Upper bounds of the latency histogram, in seconds.
-const SECONDS: [f64; 16] =
-    [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];
+use crate::telemetry::REQUEST_BUCKETS;
 
 /// The values of the `method` label. Any other method is counted as `other`.
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
@@ -80,7 +77,8 @@ impl ApiMetrics {
         let registry = registry.sub_registry_with_prefix("http");
         let requests = Family::default();
         registry.register("requests", "completed requests, by route, method and status", requests.clone());
-        let durations: Family<RouteLabels, Histogram> = Family::new_with_constructor(|| Histogram::new(SECONDS));
+        let durations: Family<RouteLabels, Histogram> =
+            Family::new_with_constructor(|| Histogram::new(REQUEST_BUCKETS));
         registry.register(
             "request_duration_seconds",
             "time from receiving the request headers to the response",
@@ -88,23 +86,14 @@ impl ApiMetrics {
         );
         let rejected: Family<RejectedLabels, Counter> = Family::default();
         registry.register("connections_rejected", "connections closed by a limit, by reason", rejected.clone());
-        let connections = Gauge::default();
-        registry.register("connections", "client connections that are open", connections.clone());
         let bytes: Family<KindLabels, Gauge> = Family::default();
         registry.register("in_flight_bytes", "bytes of requests and responses in memory, by kind", bytes.clone());
         let of_kind = |kind| bytes.get_or_create_owned(&KindLabels { kind });
-        let write_bytes_limit = Gauge::default();
-        let help = "adaptive limit on the bytes of in-flight writes";
-        registry.register("write_bytes_limit", help, write_bytes_limit.clone());
-        let watches = Gauge::default();
-        registry.register("watches", "watches that are open", watches.clone());
-        let client_bytes = Gauge::default();
-        let client_bytes_limit = Gauge::default();
-        registry.register("client_bytes", "estimated memory of connections, watches and leases", client_bytes.clone());
-        registry.register("client_bytes_limit", "their share of the memory budget", client_bytes_limit.clone());
-        let waiting_for_memory = Gauge::default();
-        let help = "requests that wait for memory for their response";
-        registry.register("requests_waiting_for_memory", help, waiting_for_memory.clone());
+        let mut gauge = |name: &str, help: &str| {
+            let gauge = Gauge::default();
+            registry.register(name, help, gauge.clone());
+            gauge
+        };
         let reason = |reason| rejected.get_or_create_owned(&RejectedLabels { reason });
         let labels = |index: usize| RouteLabels { route: label(routes, index) };
         Self {
@@ -115,12 +104,15 @@ impl ApiMetrics {
             body_bytes: of_kind("bodies"),
             answer_bytes: of_kind("answers"),
             write_bytes: of_kind("writes"),
-            write_bytes_limit,
-            watches,
-            client_bytes,
-            client_bytes_limit,
-            waiting_for_memory,
-            connections,
+            write_bytes_limit: gauge("write_bytes_limit", "adaptive limit on the bytes of in-flight writes"),
+            watches: gauge("watches", "watches that are open"),
+            client_bytes: gauge("client_bytes", "estimated memory of connections, watches and leases"),
+            client_bytes_limit: gauge("client_bytes_limit", "their share of the memory budget"),
+            waiting_for_memory: gauge(
+                "requests_waiting_for_memory",
+                "requests that wait for memory for their response",
+            ),
+            connections: gauge("connections", "client connections that are open"),
             rejected_total: reason("connections_max"),
             rejected_per_ip: reason("connections_per_ip_max"),
             rejected_files: reason("open_files"),

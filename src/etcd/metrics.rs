@@ -13,10 +13,7 @@ use tonic::Code;
 
 use super::methods::Method;
 use super::table;
-
-/// Upper bounds of the latency histogram, in seconds.
-const SECONDS: [f64; 16] =
-    [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];
+use crate::telemetry::REQUEST_BUCKETS;
 
 /// The names of the status codes by number, as in etcd's metrics.
 const CODES: [&str; 17] = [
@@ -80,7 +77,7 @@ impl Metrics {
         let metrics = Self {
             started: Family::default(),
             requests: Family::default(),
-            durations: Family::new_with_constructor(|| Histogram::new(SECONDS)),
+            durations: Family::new_with_constructor(|| Histogram::new(REQUEST_BUCKETS)),
             series: (0..=table::all().len()).map(|_| MethodSeries::default()).collect(),
             streams: Gauge::default(),
             received_bytes: Counter::default(),

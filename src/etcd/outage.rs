@@ -22,13 +22,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const REMOVED: Error = Error::fixed(Code::Unavailable, "there is no connection available");
 
 fn lacks_leader(error: &Error) -> bool {
-    matches!(
-        error.cause.as_deref(),
-        Some(
-            ServiceError::Read(ReadError::NoLeader | ReadError::NoQuorum)
-                | ServiceError::Write(WriteError::NoLeader | WriteError::NoQuorum)
-        )
-    )
+    error.cause.as_deref().is_some_and(ServiceError::lacks_leader)
 }
 
 fn is_not_ready(error: &Error) -> bool {

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::Context;
-use super::{Caller, Permit, Request, ServiceError};
+use super::{Caller, Freshness, Permit, Request, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{
-    ArchiveWindows, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus,
-    Consistency, ReadError, ReadOptions, SnapshotFile,
+    ArchiveWindows, BackupChange, BackupChangeOptions, BackupChangeResult, BackupError, BackupTargetStatus, ReadError,
+    SnapshotFile,
 };
 use crate::types::NodeId;
 
@@ -118,14 +118,8 @@ impl BackupService {
     /// Waits until all acknowledged writes are applied here. Leaves half of the time for building the snapshot.
     async fn catch_up(&self, deadline: Instant) -> Result<(), ReadError> {
         let now = clock::now();
-        let options = ReadOptions {
-            consistency: Consistency::Linearizable,
-            min_revision: None,
-            at_revision: None,
-            local_only: false,
-            deadline: now + CATCH_UP_TIMEOUT.min(deadline.saturating_duration_since(now) / 2),
-        };
-        self.context.node.read(options).await.map(drop)
+        let deadline = now + CATCH_UP_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+        self.context.node.read(Freshness::default().options(deadline)).await.map(drop)
     }
 
     /// Whether a snapshot download may send its next piece. Stale permissions are accepted: the snapshot predates the

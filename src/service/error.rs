@@ -53,3 +53,14 @@ impl From<OverloadReason> for ServiceError {
         Self::Busy(reason)
     }
 }
+
+impl ServiceError {
+    /// Whether nothing was changed, because there is no leader with a quorum.
+    pub(crate) const fn lacks_leader(&self) -> bool {
+        matches!(
+            self,
+            Self::Read(ReadError::NoLeader | ReadError::NoQuorum)
+                | Self::Write(WriteError::NoLeader | WriteError::NoQuorum)
+        )
+    }
+}

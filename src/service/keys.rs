@@ -27,7 +27,7 @@ pub(crate) struct KeyService {
 }
 
 /// Whether the operation with this response put or deleted a key.
-fn changes_keys(response: &OpReply) -> bool {
+pub(crate) fn changes_keys(response: &OpReply) -> bool {
     match response {
         OpReply::Put { .. } | OpReply::Updated { .. } => true,
         OpReply::Delete { deleted } | OpReply::Revoked { deleted, .. } => *deleted > 0,

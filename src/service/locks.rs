@@ -225,13 +225,7 @@ impl LockService {
         let mut has_waited = false;
         let outcome = Box::pin(self.wait_for_lock(&claim, &own, until, &mut has_waited)).await;
         // A client with its own lease keeps its position, unless it can never get the lock. A holder keeps its lock.
-        let is_forbidden = || {
-            self.context
-                .node
-                .users()
-                .check(&claim.caller.principal, Permission::Lock, KeySpan::one(own.key.as_ref()))
-                .is_err()
-        };
+        let is_forbidden = || !self.is_authorized(&claim, Permission::Lock, &own.key);
         let is_final = |error: &LockError| {
             claim.ttl.is_some() || matches!(error, LockError::Mixed { .. }) || (has_waited && is_forbidden())
         };
@@ -243,6 +237,10 @@ impl LockService {
             let _ = self.write_txn(&Caller::SYSTEM, txn, clock::now() + STEP_TIMEOUT).await;
         }
         outcome
+    }
+
+    fn is_authorized(&self, claim: &Claim, permission: Permission, key: &Key) -> bool {
+        self.context.node.users().check(&claim.caller.principal, permission, KeySpan::one(key.as_ref())).is_ok()
     }
 
     /// Puts the claim into the queue. An existing claim keeps its position and token, and takes the new value.
@@ -302,13 +300,7 @@ impl LockService {
 
     /// Removes the value of a claim that another user may have written: any user can use a lease without an owner.
     fn redact(&self, claim: &Claim, view: &StateView, lock: HeldLock) -> Result<HeldLock, LockError> {
-        let is_readable = || {
-            self.context
-                .node
-                .users()
-                .check(&claim.caller.principal, Permission::Read, KeySpan::one(lock.key.as_ref()))
-                .is_ok()
-        };
+        let is_readable = || self.is_authorized(claim, Permission::Read, &lock.key);
         if lock.value.is_empty() || claim.value.as_ref() == Some(&lock.value) || is_readable() {
             return Ok(lock);
         }

@@ -70,6 +70,7 @@ pub(crate) use error::ServiceError;
 pub use etcd_config::EtcdConfig;
 pub(crate) use jwt::JwtRejection;
 pub use jwt::{JwtKeys, JwtSettings};
+pub(crate) use keys::changes_keys;
 pub(crate) use keys::queries::Access;
 pub(crate) use keys::undo::{UndoRequest, UndoResult, UndoTarget};
 pub(crate) use leases::details::ListedLease;

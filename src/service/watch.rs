@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use super::client_memory::WatchPermit;
 use super::context::Context;
 use super::stream_access::StreamAccess;
-use super::{Request, ServiceError};
+use super::{Freshness, Request, ServiceError};
 use crate::clock::{self, Instant};
-use crate::node::{ChangeBatch, Consistency, ReadError, ReadOptions, WatchError, WatchSpec};
+use crate::node::{ChangeBatch, ReadError, WatchError, WatchSpec};
 use crate::state::Permission;
 use crate::types::{Revision, Selector};
 
@@ -88,11 +88,8 @@ impl WatchService {
             match after_revision.filter(|after_revision| *after_revision <= self.context.node.revision()) {
                 Some(after_revision) => after_revision,
                 None => {
-                    let consistency = Consistency::Linearizable;
-                    let min_revision = None;
-                    let at_revision = after_revision;
-                    let deadline = request.deadline;
-                    let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
+                    let options =
+                        Freshness { at_revision: after_revision, ..Freshness::default() }.options(request.deadline);
                     self.context.node.read(options).await.map_err(ServiceError::Read)?.view.revision()
                 }
             };

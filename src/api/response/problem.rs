@@ -149,6 +149,19 @@ impl Class {
     }
 }
 
+const CONFLICT: Class = Class::refused(StatusCode::CONFLICT, Code::Conflict);
+const BAD_REQUEST: Class = Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest);
+const FORBIDDEN: Class = Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied);
+const OUTCOME_UNKNOWN: Class = Class::unknown(StatusCode::GATEWAY_TIMEOUT, Code::OutcomeUnknown);
+
+const fn unavailable(code: Code) -> Class {
+    Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER)
+}
+
+const fn not_found(code: Code) -> Class {
+    Class::refused(StatusCode::NOT_FOUND, code)
+}
+
 impl Failure {
     /// The status, code and retry advice for this failure.
     pub(crate) fn class(&self) -> Class {
@@ -160,7 +173,7 @@ impl Failure {
             Self::Lock(LockError::Taken(_)) => {
                 Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::LockHeld) }
             }
-            Self::Lock(LockError::Mixed { .. }) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+            Self::Lock(LockError::Mixed { .. }) => CONFLICT,
             Self::Lock(LockError::Name(_)) => Class::refused(StatusCode::BAD_REQUEST, Code::InvalidKey),
             Self::Lock(LockError::Service(error)) => of_service(error),
             Self::Http(error) => of_http(error),
@@ -176,7 +189,6 @@ fn of_invalid(invalid: &Invalid) -> Class {
 }
 
 fn of_write(error: &WriteError) -> Class {
-    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         WriteError::NoLeader => unavailable(Code::NoLeader),
         WriteError::NoQuorum => unavailable(Code::NoQuorum),
@@ -187,14 +199,11 @@ fn of_write(error: &WriteError) -> Class {
         WriteError::NoRoom { .. } => {
             Class::retry_later(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded, RETRY_AFTER)
         }
-        WriteError::NoOffsite { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
-        WriteError::LevelHeldBack { .. } => {
-            Class::refused(StatusCode::CONFLICT, Code::Conflict).because(Reason::FormatLevelTooLow)
-        }
+        WriteError::NoOffsite { .. } | WriteError::LevelHeldBack { .. } => CONFLICT,
         WriteError::NotOffsite { .. } => {
             Class { outcome: OutcomeKind::Applied, ..Class::refused(StatusCode::GATEWAY_TIMEOUT, Code::NotOffsite) }
         }
-        WriteError::OutcomeUnknown(_) => Class::unknown(StatusCode::GATEWAY_TIMEOUT, Code::OutcomeUnknown),
+        WriteError::OutcomeUnknown(_) => OUTCOME_UNKNOWN,
         WriteError::Rejected(rejection) => of_rejection(rejection),
     }
 }
@@ -202,99 +211,88 @@ fn of_write(error: &WriteError) -> Class {
 fn of_rejection(rejection: &Rejection) -> Class {
     match rejection {
         Rejection::Denied(denial) => of_denial(denial),
-        Rejection::Mirror(MirrorRejection::Unknown { .. }) => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
-        Rejection::Mirror(MirrorRejection::Invalid(_)) => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
-        Rejection::Mirror(_) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        Rejection::Mirror(MirrorRejection::Unknown { .. }) => not_found(Code::NotFound),
+        Rejection::Mirror(MirrorRejection::Invalid(_)) => BAD_REQUEST,
+        Rejection::Mirror(_) => CONFLICT,
         Rejection::ReplyTooLarge { .. }
         | Rejection::TooManyKeys { .. }
         | Rejection::TooMuchRead { .. }
-        | Rejection::NotWritten { .. } => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
-        Rejection::AnswerTooLarge { .. } => {
-            Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest).because(Reason::StoredResponseTooLarge)
-        }
-        Rejection::LevelTooLow { .. } => {
-            Class::refused(StatusCode::CONFLICT, Code::Conflict).because(Reason::FormatLevelTooLow)
-        }
+        | Rejection::NotWritten { .. } => BAD_REQUEST,
+        Rejection::AnswerTooLarge { .. } => BAD_REQUEST.because(Reason::StoredResponseTooLarge),
         Rejection::Compacted { .. } => Class::refused(StatusCode::GONE, Code::RevisionCompacted),
-        Rejection::NothingToKeep { .. } => Class::refused(StatusCode::NOT_FOUND, Code::KeyNotFound),
-        Rejection::TargetExists { .. }
+        Rejection::NothingToKeep { .. } => not_found(Code::KeyNotFound),
+        Rejection::LevelTooLow { .. }
+        | Rejection::TargetExists { .. }
         | Rejection::TooManyTargets { .. }
         | Rejection::QuotaTooLow { .. }
         | Rejection::TooManyQuotas { .. }
         | Rejection::LeaseExists { .. }
-        | Rejection::LeaseOfKey { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        | Rejection::LeaseOfKey { .. } => CONFLICT,
         // Not retryable: keys must be deleted first, or the quota raised.
         Rejection::QuotaExceeded { .. } => Class::refused(StatusCode::INSUFFICIENT_STORAGE, Code::QuotaExceeded),
-        Rejection::NoSuchQuota { .. } => Class::refused(StatusCode::NOT_FOUND, Code::QuotaNotFound),
-        Rejection::NoSuchLease { .. } => Class::refused(StatusCode::NOT_FOUND, Code::LeaseNotFound),
+        Rejection::NoSuchQuota { .. } => not_found(Code::QuotaNotFound),
+        Rejection::NoSuchLease { .. } => not_found(Code::LeaseNotFound),
         Rejection::RequestReused { .. } => Class::refused(StatusCode::UNPROCESSABLE_ENTITY, Code::IdempotencyMismatch),
         Rejection::TooManyAnswers { .. } => {
             Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, STORED_RESPONSES_RETRY_AFTER)
         }
-        Rejection::TargetChanged { .. } | Rejection::QuotaUncounted { .. } => {
-            Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::Conflict) }
-        }
-        Rejection::NoSuchTarget { .. } => Class::refused(StatusCode::NOT_FOUND, Code::BackupNotFound),
+        Rejection::TargetChanged { .. } | Rejection::QuotaUncounted { .. } => Class { retryable: true, ..CONFLICT },
+        Rejection::NoSuchTarget { .. } => not_found(Code::BackupNotFound),
         Rejection::TargetTooLarge { .. } => Class::refused(StatusCode::PAYLOAD_TOO_LARGE, Code::ValueTooLarge),
         Rejection::Malformed(_) => Class::refused(StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
     }
 }
 
 fn of_read(error: &ReadError) -> Class {
-    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         ReadError::NoLeader => unavailable(Code::NoLeader),
         ReadError::NoQuorum => unavailable(Code::NoQuorum),
         ReadError::NotReady(_) => unavailable(Code::NotReady),
         ReadError::StaleBeyondBound { .. } => unavailable(Code::StaleBeyondBound),
         ReadError::Compacted { .. } => Class::refused(StatusCode::GONE, Code::RevisionCompacted),
-        ReadError::FutureRevision { .. } => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        ReadError::FutureRevision { .. } => BAD_REQUEST,
         ReadError::Storage(error) if error.corrupt_value().is_some() => unavailable(Code::NotReady),
         ReadError::Storage(_) => failed(),
     }
 }
 
 fn of_transfer(error: &TransferError) -> Class {
-    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         TransferError::NotReady(_) => unavailable(Code::NotReady),
         TransferError::NoLeader | TransferError::NotLeader => unavailable(Code::NoLeader),
         TransferError::NoQuorum => unavailable(Code::NoQuorum),
-        TransferError::UnknownMember { .. } => Class::refused(StatusCode::NOT_FOUND, Code::MemberNotFound),
+        TransferError::UnknownMember { .. } => not_found(Code::MemberNotFound),
         // Not retryable: an operator must check the member first.
         TransferError::Learner { .. }
         | TransferError::Unreachable { .. }
         | TransferError::Behind { .. }
-        | TransferError::Missed { .. } => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        | TransferError::Missed { .. } => CONFLICT,
         TransferError::Busy => Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::MembershipBusy) },
-        TransferError::Unknown(_) => Class::unknown(StatusCode::GATEWAY_TIMEOUT, Code::OutcomeUnknown),
+        TransferError::Unknown(_) => OUTCOME_UNKNOWN,
     }
 }
 
 fn of_member(error: &MemberError) -> Class {
-    let unavailable = |code| Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, code, RETRY_AFTER);
     match error {
         MemberError::NotReady(_) => unavailable(Code::NotReady),
         MemberError::NoLeader | MemberError::NotLeader => unavailable(Code::NoLeader),
         MemberError::NoQuorum => unavailable(Code::NoQuorum),
-        MemberError::UnknownMember { .. } => Class::refused(StatusCode::NOT_FOUND, Code::MemberNotFound),
+        MemberError::UnknownMember { .. } => not_found(Code::MemberNotFound),
         // Not retryable: an operator must check the node first.
-        MemberError::Conflict(_) | MemberError::Unreachable(_) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
+        MemberError::Conflict(_) | MemberError::Unreachable(_) => CONFLICT,
         MemberError::WouldLoseQuorum(_) => Class::refused(StatusCode::CONFLICT, Code::WouldLoseQuorum),
         MemberError::Busy => Class { retryable: true, ..Class::refused(StatusCode::CONFLICT, Code::MembershipBusy) },
-        MemberError::Unknown(_) => Class::unknown(StatusCode::GATEWAY_TIMEOUT, Code::OutcomeUnknown),
+        MemberError::Unknown(_) => OUTCOME_UNKNOWN,
     }
 }
 
 fn of_backup(error: &BackupError) -> Class {
     match error {
-        BackupError::NotReady(_) => Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER),
-        BackupError::Unknown { .. } => Class::refused(StatusCode::NOT_FOUND, Code::BackupNotFound),
+        BackupError::NotReady(_) => unavailable(Code::NotReady),
+        BackupError::Unknown { .. } => not_found(Code::BackupNotFound),
         // Not retryable: an operator must check the object store first.
-        BackupError::Nobody { .. } | BackupError::Conflict(_) | BackupError::Unusable(_) => {
-            Class::refused(StatusCode::CONFLICT, Code::Conflict)
-        }
-        BackupError::Invalid(_) => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        BackupError::Nobody { .. } | BackupError::Conflict(_) | BackupError::Unusable(_) => CONFLICT,
+        BackupError::Invalid(_) => BAD_REQUEST,
         BackupError::Write(error) => of_write(error),
     }
 }
@@ -307,16 +305,10 @@ fn failed() -> Class {
 fn of_service(error: &ServiceError) -> Class {
     match error {
         ServiceError::Busy(_) => Class::retry_later(StatusCode::TOO_MANY_REQUESTS, Code::TooManyRequests, RETRY_AFTER),
-        ServiceError::DeadlinePassed | ServiceError::AuthRequired => {
-            Class::retry_later(StatusCode::SERVICE_UNAVAILABLE, Code::NotReady, RETRY_AFTER)
-        }
+        ServiceError::DeadlinePassed | ServiceError::AuthRequired => unavailable(Code::NotReady),
         ServiceError::Internal(_) => failed(),
-        ServiceError::AuthCannotBeDisabled | ServiceError::WouldLockOut(_) => {
-            Class::refused(StatusCode::CONFLICT, Code::Conflict)
-        }
-        ServiceError::Untrusted(_) => {
-            Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied).because(Reason::ProtectedMode)
-        }
+        ServiceError::AuthCannotBeDisabled | ServiceError::WouldLockOut(_) => CONFLICT,
+        ServiceError::Untrusted(_) => FORBIDDEN.because(Reason::ProtectedMode),
         ServiceError::SetupSecretRequired | ServiceError::Jwt(_) => of_denial(&Denial::NotSignedIn),
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),
@@ -330,29 +322,25 @@ fn of_service(error: &ServiceError) -> Class {
 fn of_denial(denial: &Denial) -> Class {
     match denial {
         Denial::NotSignedIn => Class::refused(StatusCode::UNAUTHORIZED, Code::Unauthenticated),
-        Denial::NotAllowed { .. } | Denial::LeaseOfOther { .. } => {
-            Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied)
-        }
-        Denial::Unknown { .. } => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
-        Denial::Conflict(_) => Class::refused(StatusCode::CONFLICT, Code::Conflict),
-        Denial::Invalid(_) => Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest),
+        Denial::NotAllowed { .. } | Denial::LeaseOfOther { .. } => FORBIDDEN,
+        Denial::Unknown { .. } => not_found(Code::NotFound),
+        Denial::Conflict(_) => CONFLICT,
+        Denial::Invalid(_) => BAD_REQUEST,
     }
 }
 
 fn of_http(error: &HttpError) -> Class {
     match error {
-        HttpError::UnknownEndpoint | HttpError::NotAProbe => Class::refused(StatusCode::NOT_FOUND, Code::NotFound),
+        HttpError::UnknownEndpoint | HttpError::NotAProbe => not_found(Code::NotFound),
         HttpError::MethodNotAllowed { .. } => Class::refused(StatusCode::METHOD_NOT_ALLOWED, Code::MethodNotAllowed),
         HttpError::HeadersTooLarge { .. } => {
             Class::refused(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::BadRequest)
         }
-        HttpError::FromBrowser { .. } | HttpError::Embedded => {
-            Class::refused(StatusCode::FORBIDDEN, Code::PermissionDenied)
-        }
+        HttpError::FromBrowser { .. } | HttpError::Embedded => FORBIDDEN,
         HttpError::UriTooLong { .. } => Class::refused(StatusCode::URI_TOO_LONG, Code::BadRequest),
-        HttpError::KeyNotFound => Class::refused(StatusCode::NOT_FOUND, Code::KeyNotFound),
-        HttpError::LockNotHeld { .. } => Class::refused(StatusCode::NOT_FOUND, Code::LockNotHeld),
-        HttpError::OutcomeNotFound => Class::refused(StatusCode::NOT_FOUND, Code::OutcomeNotFound),
+        HttpError::KeyNotFound => not_found(Code::KeyNotFound),
+        HttpError::LockNotHeld { .. } => not_found(Code::LockNotHeld),
+        HttpError::OutcomeNotFound => not_found(Code::OutcomeNotFound),
         HttpError::PreconditionFailed { .. } => {
             Class::refused(StatusCode::PRECONDITION_FAILED, Code::PreconditionFailed)
         }
@@ -360,9 +348,7 @@ fn of_http(error: &HttpError) -> Class {
         HttpError::BodyTooSlow { .. } => {
             Class { retryable: true, ..Class::refused(StatusCode::REQUEST_TIMEOUT, Code::BadRequest) }
         }
-        HttpError::NotHttp | HttpError::NotEncrypted | HttpError::BodyBroken => {
-            Class::refused(StatusCode::BAD_REQUEST, Code::BadRequest)
-        }
+        HttpError::NotHttp | HttpError::NotEncrypted | HttpError::BodyBroken => BAD_REQUEST,
         HttpError::Internal(_) => failed(),
         HttpError::InternalInWrite(_) => Class::unknown(StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
     }

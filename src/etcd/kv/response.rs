@@ -8,6 +8,7 @@ use crate::etcd_proto::etcdserverpb::{
     DeleteRangeResponse, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
 };
 use crate::etcd_proto::mvccpb::KeyValue;
+use crate::service::changes_keys;
 use crate::state::{OpReply, QueryResult, Record, TxnReply};
 
 /// The error for a result that does not match its request, which is a bug. The write was applied, so the status code
@@ -42,19 +43,9 @@ pub(super) fn delete(header: Option<ResponseHeader>, reply: OpReply) -> Result<D
 
 pub(super) fn txn(header: Option<ResponseHeader>, reply: TxnReply) -> Result<TxnResponse, Error> {
     let after = reply.revision.get().cast_signed();
-    let before = after - i64::from(reply.responses.iter().any(has_changes));
+    let before = after - i64::from(reply.responses.iter().any(changes_keys));
     let responses = Revisions { current: before, after }.responses(reply.responses)?;
     Ok(TxnResponse { header, succeeded: reply.succeeded, responses })
-}
-
-fn has_changes(reply: &OpReply) -> bool {
-    match reply {
-        OpReply::Put { .. } | OpReply::Updated { .. } => true,
-        OpReply::Delete { deleted } | OpReply::Revoked { deleted, .. } => *deleted > 0,
-        OpReply::Taken { records } => !records.is_empty(),
-        OpReply::Txn { responses, .. } => responses.iter().any(has_changes),
-        OpReply::Get { .. } | OpReply::Found { .. } | OpReply::Granted { .. } => false,
-    }
 }
 
 /// Tracks the revision for each operation's response header: the revision before the transaction until an operation
@@ -70,7 +61,7 @@ impl Revisions {
     }
 
     fn response(&mut self, reply: OpReply) -> Result<Response, Error> {
-        if !matches!(reply, OpReply::Txn { .. }) && has_changes(&reply) {
+        if !matches!(reply, OpReply::Txn { .. }) && changes_keys(&reply) {
             self.current = self.after;
         }
         let header = Some(ResponseHeader { revision: self.current, ..ResponseHeader::default() });

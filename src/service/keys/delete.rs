@@ -26,12 +26,7 @@ pub(crate) struct Deletion {
 
 /// Whether nothing was proposed, for a reason that usually ends soon.
 fn is_transient(error: &ServiceError) -> bool {
-    matches!(
-        error,
-        ServiceError::Busy(_)
-            | ServiceError::Read(ReadError::NoLeader | ReadError::NoQuorum)
-            | ServiceError::Write(WriteError::NoLeader | WriteError::NoQuorum | WriteError::Overloaded { .. })
-    )
+    error.lacks_leader() || matches!(error, ServiceError::Busy(_) | ServiceError::Write(WriteError::Overloaded { .. }))
 }
 
 /// The error to report when a part fails after `deleted` keys.

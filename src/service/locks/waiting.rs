@@ -22,13 +22,8 @@ const WITHDRAWALS_MAX: usize = 8;
 
 /// Whether the step may succeed with another leader. Putting a claim twice does no harm.
 fn is_transient(error: &LockError) -> bool {
-    matches!(
-        error,
-        LockError::Service(
-            ServiceError::Read(ReadError::NoLeader | ReadError::NoQuorum)
-                | ServiceError::Write(WriteError::NoLeader | WriteError::NoQuorum | WriteError::OutcomeUnknown(_))
-        )
-    )
+    let LockError::Service(error) = error else { return false };
+    error.lacks_leader() || matches!(error, ServiceError::Write(WriteError::OutcomeUnknown(_)))
 }
 
 /// Why waiting ended, if the claim is gone.

@@ -13,6 +13,7 @@ mod metrics;
 mod monitoring;
 mod openapi;
 mod outcome;
+mod prelude;
 mod request;
 
 mod response;
@@ -23,7 +24,6 @@ pub(crate) use dispatch::FrontEnd;
 pub use dispatch::router;
 pub(crate) use metrics::ApiMetrics;
 pub(crate) use monitoring::probes::ProbeFrontEnd;
-pub use openapi::openapi_json;
 #[cfg(test)]
 pub(crate) use request::body::read as read_body;
 pub(crate) use request::credentials::CertificateUser;
@@ -31,6 +31,7 @@ pub(crate) use request::guard::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR}
 pub(crate) use request::origin::OverTls;
 pub(crate) use response::date::add_date;
 pub(crate) use response::raw_response::{replace_bare_response, too_many_connections};
+pub use routes::openapi_json;
 
 pub(crate) use crate::service::OverloadReason;
 pub use crate::service::{ApiConfig, InvalidConfig, JwtKeys, JwtSettings, SetupSecret};

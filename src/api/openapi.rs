@@ -3,18 +3,12 @@
 mod enums;
 mod operations;
 
-use std::sync::OnceLock;
-
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use http::header;
 use utoipa::OpenApi;
 
-use super::admin::{audit, audit_search, backups, compaction, members, quotas, syncs, users};
-use super::coordination::{leases, lock_list, locks};
-use super::keys::{digest, history, kv, list, txn, watch};
-use super::monitoring::{cluster, ops, series};
 use super::request::call::{Call, JSON};
 use super::response::problem::Failure;
 use crate::wire;
@@ -27,104 +21,8 @@ use crate::wire;
             `Quorate-Revision`; bounded and stale reads also carry `Quorate-Staleness-Ms`. In JSON, a byte string is \
             a plain string if it is UTF-8, and base64 in `<name>_base64` otherwise.",
     ),
-    paths(
-        kv::get_key,
-        kv::head_key,
-        kv::put_key,
-        kv::delete_key,
-        kv::delete_keys,
-        list::list_keys,
-        history::get_history,
-        history::get_history_by_query,
-        super::keys::changes::list_changes,
-        super::keys::changes::find_writers,
-        super::keys::undo::preview_undo,
-        super::keys::undo::run_undo,
-        txn::run_txn,
-        super::keys::usage::get_usage,
-        watch::watch,
-        super::keys::syntax::check_yaml,
-        leases::get_outcome,
-        leases::list_leases,
-        leases::post_lease,
-        leases::get_lease,
-        leases::delete_lease,
-        leases::keep_lease,
-        lock_list::list_locks,
-        locks::get_lock,
-        locks::post_lock,
-        locks::delete_lock,
-        locks::get_election,
-        locks::post_election,
-        locks::delete_election,
-        compaction::post_compact,
-        quotas::list_quotas,
-        quotas::put_total_quota,
-        quotas::delete_total_quota,
-        quotas::get_quota,
-        quotas::put_quota,
-        quotas::delete_quota,
-        cluster::get_status,
-        super::admin::settings::get_settings,
-        cluster::get_cluster,
-        series::get_series,
-        super::monitoring::events::list_events,
-        super::admin::bootstrap::get_bootstrap,
-        super::admin::bootstrap::post_bootstrap,
-        cluster::post_leader,
-        cluster::post_level,
-        members::post_member,
-        members::patch_member,
-        members::delete_member,
-        members::post_witness,
-        ops::get_snapshot,
-        backups::list_backups,
-        backups::get_backup,
-        backups::get_windows,
-        backups::post_backup,
-        backups::patch_backup,
-        backups::delete_backup,
-        backups::run_backup,
-        backups::list_alarms,
-        digest::get_digest,
-        syncs::list_syncs,
-        syncs::get_sync,
-        syncs::put_sync,
-        syncs::delete_sync,
-        syncs::check_standby,
-        syncs::order_sync,
-        super::admin::verify::get_verify,
-        super::admin::verify::post_verify,
-        audit::get_audit,
-        audit_search::search_audit,
-        users::get_auth,
-        users::get_permissions,
-        users::enable_auth,
-        users::disable_auth,
-        users::get_export_version,
-        users::export_users,
-        users::sign_in,
-        users::list_users,
-        users::get_user,
-        users::put_user,
-        users::patch_user,
-        users::delete_user,
-        users::list_roles,
-        users::get_role,
-        users::put_role,
-        users::patch_role,
-        users::delete_role,
-        users::list_tokens,
-        users::post_token,
-        users::delete_token,
-        ops::get_healthz,
-        ops::get_readyz,
-        ops::get_metrics,
-        get_openapi,
-    ),
     components(schemas(
-        wire::Problem,
-        wire::Record,
+        wire::wire::Record,
         wire::PutReply,
         wire::TxnRequest,
         wire::TxnReply,
@@ -140,16 +38,9 @@ use crate::wire;
 )]
 struct Document;
 
-/// The document, as JSON.
-#[must_use]
-pub fn openapi_json() -> Bytes {
-    static TEXT: OnceLock<Bytes> = OnceLock::new();
-    // The document is fixed at compile time and a test parses it, so generating it cannot fail.
-    TEXT.get_or_init(|| Bytes::from(generate().unwrap_or_default())).clone()
-}
-
-fn generate() -> serde_json::Result<Vec<u8>> {
-    let mut document = serde_json::to_value(Document::openapi())?;
+/// The document with these operations, as JSON.
+pub(super) fn generate(operations: utoipa::openapi::OpenApi) -> serde_json::Result<Vec<u8>> {
+    let mut document = serde_json::to_value(Document::openapi().merge_from(operations))?;
     let schemas = document.pointer_mut("/components/schemas").and_then(serde_json::Value::as_object_mut);
     // Request schemas are recognized by `additionalProperties: false`, which response schemas never have.
     let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
@@ -182,11 +73,10 @@ fn remove_null_type(schema: &mut serde_json::Value) {
 /// This document
 #[utoipa::path(get, path = "/openapi.json", tag = "operations", responses(
     (status = 200, description = "OpenAPI 3.1", body = Object),
-    (status = 400, description = "bad_request", body = wire::Problem, content_type = "application/problem+json"),
 ))]
-pub(super) fn get_openapi(call: &Call) -> Result<Response, Failure> {
+pub(super) fn get_openapi(call: &Call, document: fn() -> Bytes) -> Result<Response, Failure> {
     call.query(&[])?;
-    let mut response = Response::new(Body::from(openapi_json()));
+    let mut response = Response::new(Body::from(document()));
     response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     Ok(response)
 }
@@ -195,7 +85,7 @@ pub(super) fn get_openapi(call: &Call) -> Result<Response, Failure> {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use super::super::routes::Route;
+    use super::super::routes::{Route, openapi_json};
     use super::*;
 
     fn document() -> serde_json::Value {

@@ -1,15 +1,10 @@
 //! `GET /v1/audit`: the audit log of this node.
 
-use axum::body::Body;
-use axum::response::Response;
 use futures::stream;
 use http::header::{self, HeaderValue};
 
-use crate::api::context::Api;
-use crate::api::request::call::Call;
-use crate::api::response::problem::Failure;
+use crate::api::prelude::*;
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::wire::Problem;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
@@ -20,12 +15,9 @@ const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 #[utoipa::path(get, path = "/v1/audit", tag = "operations", params(
     ("after" = Option<u64>, Query, description = "only records after this record number"),
 ), responses(
+    TooManyRequests, NotReady,
     (status = 200, description = "the records; a response that ends without its last chunk is incomplete",
         body = String, content_type = "application/x-ndjson"),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let after = call.query(&["after"])?.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default();

@@ -1,18 +1,11 @@
 //! `GET /v1/audit/search`: searches the audit logs of all members, newest record first.
 
-use axum::response::Response;
-use bytes::Bytes;
-
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::cursor;
-use crate::api::request::query::Query;
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::{Failure, HttpError};
 use crate::audit::AuditFilter;
 use crate::service::{AuditPage, AuditSearch, ResponseBudget};
 use crate::types::units::TIME_MS_MAX;
-use crate::wire::{AuditSearchPage, Invalid, Problem};
+use crate::wire::AuditSearchPage;
 
 const CURSOR_MAGIC: [u8; 4] = *b"qaud";
 
@@ -59,13 +52,10 @@ fn page_body(AuditPage { lines, rest, silent }: AuditPage, budget: &ResponseBudg
     ("until_unix_ms" = Option<u64>, Query, description = "only records up to this time"),
     ("limit" = Option<u64>, Query, description = "maximum records per page, 1 to 1,000; 100 by default"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page; repeat the filters with it"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    TooManyRequests, NotReady,
     (status = 200, description = "a page of records", body = AuditSearchPage),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn search_audit(api: &Api, call: &Call) -> Result<Response, Failure> {
     let search = parse(&call.query(PARAMETERS)?)?;

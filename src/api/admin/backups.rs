@@ -1,20 +1,13 @@
 //! Handlers for backup targets and alarms: `/v1/backups` and `GET /v1/alarms`. Any node serves them for the whole
 //! cluster.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
 use super::members;
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::api::prelude::*;
 use crate::node::{BackupChange, BackupChangeOptions};
 use crate::service::Request;
 use crate::wire::{
     AlarmInfo, AlarmsReply, BackupChangeReply, BackupDeclaration, BackupInfo, BackupRunReply, BackupWindowsReply,
-    BackupsReply, Invalid, Problem,
+    BackupsReply,
 };
 
 const PATH_PREFIX: &str = "/v1/backups/";
@@ -29,9 +22,8 @@ const BODY_BYTES_MAX: usize = 1_024;
 /// As known to this node and the members that it is in contact with. Shows how far each archive reaches, how much data
 /// would be lost, and why a node fails to archive.
 #[utoipa::path(get, path = "/v1/backups", tag = "operations", responses(
+    NotReady,
     (status = 200, description = "all backup targets", body = BackupsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_backups(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -40,13 +32,9 @@ pub(in crate::api) async fn list_backups(api: &Api, call: &Call) -> Result<Respo
 }
 
 /// Get a backup target
-#[utoipa::path(get, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the backup target"),
-), responses(
+#[utoipa::path(get, path = "/v1/backups/{name}", tag = "operations", params(BackupName), responses(
+    BackupNotFound, NotReady,
     (status = 200, description = "the backup target", body = BackupInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_backup(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -57,16 +45,10 @@ pub(in crate::api) async fn get_backup(api: &Api, call: &Call) -> Result<Respons
 ///
 /// A member that has the target reads the manifests in the object store. The response also has the arguments that `quorate
 /// restore` needs. It is served without a quorum too.
-#[utoipa::path(get, path = "/v1/backups/{name}/windows", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the backup target"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(get, path = "/v1/backups/{name}/windows", tag = "operations", params(BackupName, Timeout), responses(
+    BackupNotFound, NotReady,
     (status = 200, description = "the windows and the full snapshots", body = BackupWindowsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no member could read the archive in time",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no member could read the archive in time"),
 ))]
 pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -82,17 +64,16 @@ pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Respon
 /// repository, even with `dry_run`. A cluster restored from a backup does not archive to the target automatically.
 #[utoipa::path(post, path = "/v1/backups", tag = "operations", params(
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
-    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
-        respond"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ("force" = Option<bool>, Query,
+        description = "proceed even if the object store is unusable or a member does not respond"),
+    Timeout,
 ), request_body(content = BackupDeclaration), responses(
-    BodyErrorResponses,
+    BodyErrors, UnknownUntilRepeated,
     (status = 200, description = "with dry_run: the result of the test", body = BackupChangeReply),
-    (status = 201, description = "the target was added; all members archive to it or are ready to", body = BackupChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, a \
-        member does not respond, or the target needs recipients or plaintext", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
+    (status = 201, description = "the target was added; all members archive to it or are ready to",
+        body = BackupChangeReply),
+    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, a member \
+        does not respond, or the target needs recipients or plaintext"),
 ))]
 pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
@@ -107,19 +88,17 @@ pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) 
 /// `{}` changes nothing. The result is tested like a new target. In a cluster restored from a backup, any change, even
 /// `{}`, resumes archiving into a folder of this cluster.
 #[utoipa::path(patch, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the backup target"),
+    BackupName,
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
-    ("force" = Option<bool>, Query, description = "proceed even if the object store is unusable or a member does not \
-        respond"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ("force" = Option<bool>, Query,
+        description = "proceed even if the object store is unusable or a member does not respond"),
+    Timeout,
 ), request_body(content = BackupDeclaration), responses(
-    BodyErrorResponses,
-    (status = 200, description = "the target was changed; with dry_run, the result of the test", body = BackupChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: as for POST; or the target is defined in the configuration, or was \
-        changed concurrently", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome", body = Problem, content_type = "application/problem+json"),
+    BodyErrors, BackupNotFound, UnknownUntilRepeated,
+    (status = 200, description = "the target was changed; with dry_run, the result of the test",
+        body = BackupChangeReply),
+    (status = 409, description = "conflict: as for POST; or the target is defined in the configuration, or was changed \
+        concurrently"),
 ))]
 pub(in crate::api) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
@@ -132,18 +111,15 @@ pub(in crate::api) async fn patch_backup(api: &Api, call: &mut Call, body: Body)
 ///
 /// Only for targets added through the API. Archiving stops; the archive is kept.
 #[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the backup target"),
+    BackupName,
     ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    BackupNotFound, TooManyRequests, Unavailable,
     (status = 200, description = "the target was removed", body = BackupChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the target is defined in the configuration, or a member does not respond", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the target is defined in the configuration, or a member does not respond"),
     (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
-        removal succeeded", body = Problem, content_type = "application/problem+json"),
+        removal succeeded"),
 ))]
 pub(in crate::api) async fn delete_backup(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let options = options(call, false)?;
@@ -186,17 +162,12 @@ async fn change(
 ///
 /// In addition to the schedule. The node that archives takes a snapshot and uploads it in the background. `GET` shows
 /// when it is complete.
-#[utoipa::path(post, path = "/v1/backups/{name}/run", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the backup target"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(post, path = "/v1/backups/{name}/run", tag = "operations", params(BackupName, Timeout), responses(
+    BackupNotFound, NotReady,
     (status = 202, description = "the full backup was requested", body = BackupRunReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "backup_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 408, description = "bad_request: the body arrived too slowly", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no node can currently archive to this target", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "value_too_large", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 408, description = "bad_request: the body arrived too slowly"),
+    (status = 409, description = "conflict: no node can currently archive to this target"),
+    (status = 413, description = "value_too_large"),
 ))]
 pub(in crate::api) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -214,9 +185,8 @@ pub(in crate::api) async fn run_backup(api: &Api, call: &mut Call, body: Body) -
 ///
 /// The alarms of all members, each with a recommended action.
 #[utoipa::path(get, path = "/v1/alarms", tag = "operations", responses(
+    NotReady,
     (status = 200, description = "all active alarms", body = AlarmsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_alarms(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;

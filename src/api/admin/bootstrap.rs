@@ -2,17 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::api::prelude::*;
 use crate::node::{BootstrapStatus, MEMBERS_MAX, NewBootstrap};
 use crate::types::{HostPort, Name};
-use crate::wire::{BootstrapReply, BootstrapRequest, Invalid, Problem};
+use crate::wire::{BootstrapReply, BootstrapRequest};
 
 /// An example body, for error messages.
 const EXAMPLE: &str = "{\"members\": {\"n1\": \"10.0.0.1:7481\"}}";
@@ -20,7 +13,6 @@ const EXAMPLE: &str = "{\"members\": {\"n1\": \"10.0.0.1:7481\"}}";
 /// Get whether this node waits for a bootstrap
 #[utoipa::path(get, path = "/v1/cluster/bootstrap", tag = "cluster", responses(
     (status = 200, description = "this node's part in the bootstrap", body = BootstrapReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) fn get_bootstrap(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -32,15 +24,12 @@ pub(in crate::api) fn get_bootstrap(api: &Api, call: &Call) -> Result<Response, 
 /// A node with the setting `peers` never bootstraps by itself. Send this request to every initial member, with the same
 /// members and with the setup secret as the token. The cluster is bootstrapped once all have accepted it. A node keeps
 /// the request across restarts, and repeating it changes nothing.
-#[utoipa::path(post, path = "/v1/cluster/bootstrap", tag = "cluster", params(
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), request_body(content = BootstrapRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/cluster/bootstrap", tag = "cluster", params(Timeout),
+    request_body(content = BootstrapRequest), responses(
+    BodyErrors,
     (status = 202, description = "this node has stored the request", body = BootstrapReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the node does not wait for a bootstrap, a cluster responds at an address \
-        that it knows, or an archive holds a cluster or can't be read",
-        body = Problem, content_type = "application/problem+json"),
+        that it knows, or an archive holds a cluster or can't be read"),
 ))]
 pub(in crate::api) async fn post_bootstrap(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let parsed: BootstrapRequest = body::read_json(api, call, body, EXAMPLE).await?;

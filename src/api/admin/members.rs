@@ -2,19 +2,13 @@
 //!
 //! A malformed body or id is rejected before any other node is contacted. `dry_run` changes nothing.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
 use serde::de::DeserializeOwned;
 
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::api::prelude::*;
 use crate::node::{Change, ChangeOptions};
 use crate::types::NodeId;
 use crate::types::limits::JSON_INTEGER_MAX;
-use crate::wire::{AddMemberRequest, AddWitnessRequest, Invalid, MemberChangeReply, Problem, UpdateMemberRequest};
+use crate::wire::{AddMemberRequest, AddWitnessRequest, MemberChangeReply, UpdateMemberRequest};
 
 /// The largest body of a membership change.
 const BODY_BYTES_MAX: usize = 16 * 1024;
@@ -26,21 +20,17 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
 /// The node must already be running, with an empty directory and `--join`. The leader connects to it before changing
 /// anything, and adds it as a learner. A new voter is promoted automatically once it has caught up. If all voters
 /// encrypt their data, a node without a key needs `force`.
-#[utoipa::path(post, path = "/v1/cluster/members", tag = "cluster", params(
-    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
-    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), request_body(content = AddMemberRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/cluster/members", tag = "cluster", params(DryRun, ForceMembers, Timeout),
+    request_body(content = AddMemberRequest), responses(
+    BodyErrors,
     (status = 200, description = "with dry_run: what would happen", body = MemberChangeReply),
-    (status = 202, description = "the node is a member; `done` says whether it already votes", body = MemberChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "member_not_found: the member to replace does not exist", body = Problem, content_type = "application/problem+json"),
+    (status = 202, description = "the node is a member; `done` says whether it already votes",
+        body = MemberChangeReply),
+    (status = 404, description = "member_not_found: the member to replace does not exist"),
     (status = 409, description = "conflict: the node is unreachable, is not the expected node or is not empty, or its \
-        name or address is in use; membership_busy: another change is in progress; would_lose_quorum", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown: the node may have been added; repeat the request to learn the \
-        outcome",
-        body = Problem, content_type = "application/problem+json"),
+        name or address is in use; membership_busy: another change is in progress; would_lose_quorum"),
+    (status = 504,
+        description = "outcome_unknown: the node may have been added; repeat the request to learn the outcome"),
 ))]
 pub(in crate::api) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call)?;
@@ -55,15 +45,12 @@ pub(in crate::api) async fn post_member(api: &Api, call: &mut Call, body: Body) 
 /// To remove the witness, use its id in `DELETE /v1/cluster/members/{id}`.
 #[utoipa::path(post, path = "/v1/cluster/witness", tag = "cluster", params(
     ("dry_run" = Option<bool>, Query, description = "only report what would happen; writes nothing to the store"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), request_body(content = AddWitnessRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, UnknownUntilRepeated,
     (status = 200, description = "the witness votes; with dry_run, what would happen", body = MemberChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: a voter can't use the store, the number of voters is wrong, or there is \
-        another witness; membership_busy", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome",
-        body = Problem, content_type = "application/problem+json"),
+        another witness; membership_busy"),
 ))]
 pub(in crate::api) async fn post_witness(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
@@ -78,17 +65,12 @@ pub(in crate::api) async fn post_witness(api: &Api, call: &mut Call, body: Body)
 /// address, unless `force` is set.
 #[utoipa::path(patch, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
-    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
-    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    DryRun, ForceMembers, Timeout,
 ), request_body(content = UpdateMemberRequest), responses(
-    BodyErrorResponses,
-    (status = 200, description = "the member was changed; if done is false, it will vote once it has caught up", body = MemberChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict, membership_busy, would_lose_quorum", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown; repeat the request to learn the outcome",
-        body = Problem, content_type = "application/problem+json"),
+    BodyErrors, MemberNotFound, UnknownUntilRepeated,
+    (status = 200, description = "the member was changed; if done is false, it will vote once it has caught up",
+        body = MemberChangeReply),
+    (status = 409, description = "conflict, membership_busy, would_lose_quorum"),
 ))]
 pub(in crate::api) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call)?;
@@ -103,18 +85,14 @@ pub(in crate::api) async fn patch_member(api: &Api, call: &mut Call, body: Body)
 /// and must be added.
 #[utoipa::path(delete, path = "/v1/cluster/members/{id}", tag = "cluster", params(
     ("id" = u64, Path, description = "the id of the member"),
-    ("dry_run" = Option<bool>, Query, description = "only report what would happen"),
-    ("force" = Option<bool>, Query, description = "proceed even if too few voters would be reachable"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    DryRun, ForceMembers, Timeout,
 ), responses(
-    (status = 200, description = "the member no longer votes; if done is true, it has been removed", body = MemberChangeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict, membership_busy, would_lose_quorum", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
+    MemberNotFound, Unavailable,
+    (status = 200, description = "the member no longer votes; if done is true, it has been removed",
+        body = MemberChangeReply),
+    (status = 409, description = "conflict, membership_busy, would_lose_quorum"),
     (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
-        removal succeeded",
-        body = Problem, content_type = "application/problem+json"),
+        removal succeeded"),
 ))]
 pub(in crate::api) async fn delete_member(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let options = options(call)?;

@@ -1,17 +1,9 @@
 //! Handlers for `/v1/quotas` (the whole store) and `/v1/quotas/{prefix}`. A prefix is decoded like a key.
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
+use crate::api::prelude::*;
 use crate::api::request::path::key_in;
-use crate::api::response::problem::{BodyErrorResponses, Failure};
 use crate::service::{Request, SetQuota};
-use crate::wire::{Invalid, Problem, QuotaInfo, QuotasReply, SetQuotaRequest};
+use crate::wire::{QuotaInfo, QuotasReply, SetQuotaRequest};
 
 const PATH_PREFIX: &str = "/v1/quotas/";
 
@@ -22,13 +14,9 @@ const EXAMPLE: &str = "{\"limit_bytes\": 1073741824}";
 ///
 /// Usage is the bytes of key and value of every existing key. If the whole store has no quota, its usage is counted for
 /// this request, which takes about a second per million keys.
-#[utoipa::path(get, path = "/v1/quotas", tag = "keys", params(
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(get, path = "/v1/quotas", tag = "keys", params(Timeout), responses(
     (status = 200, description = "the usage of the whole store, and all quotas", body = QuotasReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready: also where counting takes longer than the deadline",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "no_leader, no_quorum, not_ready: also where counting takes longer than the deadline"),
 ))]
 pub(in crate::api) async fn list_quotas(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -43,45 +31,30 @@ pub(in crate::api) async fn list_quotas(api: &Api, call: &Call) -> Result<Respon
 /// Works like a quota on a prefix.
 #[utoipa::path(put, path = "/v1/quotas", tag = "keys", params(
     ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), request_body(content = SetQuotaRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: usage exceeds the limit",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: usage exceeds the limit"),
 ))]
 pub(in crate::api) async fn put_total_quota(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     set(api, call, body, Bytes::new()).await
 }
 
 /// Remove the quota of the whole store
-#[utoipa::path(delete, path = "/v1/quotas", tag = "keys", params(
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(delete, path = "/v1/quotas", tag = "keys", params(Timeout), responses(
+    QuotaNotFound, Unavailable, OutcomeUnknown,
     (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_total_quota(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     remove(api, call, Bytes::new()).await
 }
 
 /// Get a quota
-#[utoipa::path(get, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(get, path = "/v1/quotas/{prefix}", tag = "keys", params(QuotaPrefix, Timeout), responses(
+    InvalidKey, QuotaNotFound, Unavailable,
     (status = 200, description = "the limit and the usage", body = QuotaInfo),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_quota(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -96,17 +69,14 @@ pub(in crate::api) async fn get_quota(api: &Api, call: &Call) -> Result<Response
 /// counted while writes continue, and the response waits for the count until its deadline. Unless it is forced, a limit
 /// below the usage is rejected, or removed again if the count ends after the deadline.
 #[utoipa::path(put, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
+    QuotaPrefix,
     ("force" = Option<bool>, Query, description = "set the quota even if usage already exceeds it"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), request_body(content = SetQuotaRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, InvalidKey, OutcomeUnknown,
     (status = 200, description = "the quota is set", body = QuotaInfo),
     (status = 202, description = "the quota is set; it is enforced once existing keys are counted", body = QuotaInfo),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: usage exceeds the limit",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: usage exceeds the limit"),
 ))]
 pub(in crate::api) async fn put_quota(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let prefix = prefix(call)?;
@@ -114,16 +84,9 @@ pub(in crate::api) async fn put_quota(api: &Api, call: &mut Call, body: Body) ->
 }
 
 /// Remove a quota
-#[utoipa::path(delete, path = "/v1/quotas/{prefix}", tag = "keys", params(
-    ("prefix" = String, Path, description = "the key prefix, percent-encoded; / needs no encoding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(delete, path = "/v1/quotas/{prefix}", tag = "keys", params(QuotaPrefix, Timeout), responses(
+    InvalidKey, QuotaNotFound, Unavailable, OutcomeUnknown,
     (status = 200, description = "the quota was removed; its last status", body = QuotaInfo),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "quota_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_quota(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let prefix = prefix(call)?;

@@ -1,12 +1,7 @@
 //! `GET /v1/settings`: the settings that this node runs with, for administrators.
 
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::Failure;
-use crate::wire::{Problem, SettingsReply};
+use crate::api::prelude::*;
+use crate::wire::SettingsReply;
 
 /// Get the settings of this node
 ///
@@ -14,10 +9,7 @@ use crate::wire::{Problem, SettingsReply};
 /// quorum to respond.
 #[utoipa::path(get, path = "/v1/settings", tag = "cluster", responses(
     (status = 200, description = "this node's settings", body = SettingsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready: the node does not know yet whether authentication is enabled",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready: the node does not know yet whether authentication is enabled"),
 ))]
 pub(in crate::api) async fn get_settings(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;

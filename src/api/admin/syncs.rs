@@ -1,20 +1,13 @@
 //! Handlers for `/v1/syncs`: mirrors of another cluster, and feeds to a sink. Creating a sync is idempotent.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::api::prelude::*;
 use crate::node::{SourceStatus, StandbyWarning};
 use crate::service::{DeclareSync, Request, SyncAction, SyncStatus};
 use crate::state::Mirror;
 use crate::types::Name;
 use crate::wire::{
-    AnySyncsReply, ComparedInfo, CopiedCounts, Invalid, LeaderSyncsReply, Problem, StandbyReply, StandbyWarningInfo,
-    SyncDeclaration, SyncInfo, SyncState, SyncsReply, ViewSource,
+    AnySyncsReply, ComparedInfo, CopiedCounts, LeaderSyncsReply, StandbyReply, StandbyWarningInfo, SyncDeclaration,
+    SyncInfo, SyncState, SyncsReply, ViewSource,
 };
 
 const SYNCS: &str = "/v1/syncs/";
@@ -79,8 +72,6 @@ fn name(call: &Call) -> &str {
     ("view" = Option<String>, Query, description = "local (default) or leader"),
 ), responses(
     (status = 200, description = "all syncs by name, from this node's state", body = AnySyncsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_syncs(api: &Api, call: &Call) -> Result<Response, Failure> {
     let asks_leader = match call.query(&["view"])?.bytes("view") {
@@ -98,13 +89,9 @@ pub(in crate::api) async fn list_syncs(api: &Api, call: &Call) -> Result<Respons
 }
 
 /// Get a sync
-#[utoipa::path(get, path = "/v1/syncs/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the sync"),
-), responses(
+#[utoipa::path(get, path = "/v1/syncs/{name}", tag = "operations", params(SyncName), responses(
+    NotFound,
     (status = 200, description = "the current state on this node", body = SyncInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -117,11 +104,10 @@ pub(in crate::api) fn get_sync(api: &Api, call: &Call) -> Result<Response, Failu
 /// not copied, are stale or clash, or its CA does not verify this cluster. The node contacts the source for that.
 #[utoipa::path(get, path = "/v1/syncs/{name}/standby", tag = "operations", params(
     ("name" = String, Path, description = "the name of the mirror"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    NotFound,
     (status = 200, description = "the result of the checks", body = StandbyReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn check_standby(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -146,21 +132,20 @@ pub(in crate::api) async fn check_standby(api: &Api, call: &Call) -> Result<Resp
 /// `overwrite` also replaces a sync of the same name, if it writes the same keys.
 #[utoipa::path(put, path = "/v1/syncs/{name}", tag = "operations", params(
     ("name" = String, Path, description = "the name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
-    ("overwrite" = Option<bool>, Query, description = "proceed even if keys exist; keys that the source lacks are \
-        deleted"),
-    ("copy_users" = Option<bool>, Query, description = "also copy the source's users, roles and tokens; requires \
-        an administrator's token for the source"),
-    ("dry_run" = Option<bool>, Query, description = "only check that this node has the files, and can read and watch the source"),
-    ("paused" = Option<bool>, Query, description = "create the sync paused: it only blocks other writers until it is \
-        resumed"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ("overwrite" = Option<bool>, Query,
+        description = "proceed even if keys exist; keys that the source lacks are deleted"),
+    ("copy_users" = Option<bool>, Query, description = "also copy the source's users, roles and tokens; requires an \
+        administrator's token for the source"),
+    ("dry_run" = Option<bool>, Query,
+        description = "only check that this node has the files, and can read and watch the source"),
+    ("paused" = Option<bool>, Query,
+        description = "create the sync paused: it only blocks other writers until it is resumed"),
+    Timeout,
 ), request_body(content = SyncDeclaration), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 200, description = "the dry run passed; nothing was changed", body = SyncDeclaration),
     (status = 201, description = "the sync was created", body = SyncInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the name or a prefix is in use, or keys exist", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the name or a prefix is in use, or keys exist"),
 ))]
 pub(in crate::api) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let query = call.query(&["overwrite", "paused", "dry_run", "copy_users"])?;
@@ -187,17 +172,14 @@ pub(in crate::api) async fn put_sync(api: &Api, call: &Call, body: Body) -> Resu
 ///
 /// Like `promote`: the keys are kept and become writable. A sink receives no more events.
 #[utoipa::path(delete, path = "/v1/syncs/{name}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the sync"),
-    ("if_paused" = Option<bool>, Query, description = "only if the sync is paused; this is how a switchover is rolled back"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    SyncName,
+    ("if_paused" = Option<bool>, Query,
+        description = "only if the sync is paused; this is how a switchover is rolled back"),
+    Timeout,
 ), responses(
+    NotFound, Unavailable, OutcomeUnknown,
     (status = 200, description = "the last status of the sync", body = SyncInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: it is not paused", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: it is not paused"),
 ))]
 pub(in crate::api) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let if_paused = call.query(&["if_paused"])?.flag("if_paused")?.unwrap_or(false);
@@ -220,20 +202,17 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 /// the source is lost. `copy-users` makes a mirror keep a read-only copy of the source's users, roles and tokens, and
 /// `stop-copying-users` ends that.
 #[utoipa::path(post, path = "/v1/syncs/{name}/{order}", tag = "operations", params(
-    ("name" = String, Path, description = "the name of the sync"),
+    SyncName,
     ("order" = String, Path, description = "pause, resume, verify, switch, promote, copy-users or stop-copying-users"),
-    ("force" = Option<bool>, Query, description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ("force" = Option<bool>, Query,
+        description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
+    Timeout,
 ), responses(
+    NotFound, Unavailable, OutcomeUnknown,
     (status = 200, description = "the status of the sync; after promote, its last status", body = SyncInfo),
-    (status = 202, description = "the switchover is in progress; it is complete once the sync no longer exists here", body = SyncInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the checks before a switchover failed",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 202, description = "the switchover is in progress; it is complete once the sync no longer exists here",
+        body = SyncInfo),
+    (status = 409, description = "conflict: the checks before a switchover failed"),
 ))]
 pub(in crate::api) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();

@@ -3,22 +3,16 @@
 //! A token's secret is returned once, to the caller that requested it. Authorization and validation are in
 //! `service::users`.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::{HeaderValue, StatusCode, header};
+use http::{HeaderValue, header};
 
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
+use crate::api::prelude::*;
 use crate::api::request::path;
-use crate::api::response::counted::counted_json;
-use crate::api::response::problem::{BodyErrorResponses, Failure};
 use crate::service::{AccessPatch, CreateToken, EnableAuth, NewToken, Permissions, SetUser, SignIn};
 use crate::state::{Token, User, UserExport};
 use crate::wire::{
-    AuthReply, EnableAuthRequest, Invalid, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, Problem,
-    RoleDetails, RoleDetailsReply, RolePatch, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply,
-    UserExportPart, UserExportReply, UserExportRequest, UserInfo, UserPatch, UsersReply,
+    AuthReply, EnableAuthRequest, MirroredPrefix, NewTokenReply, NewTokenRequest, PermissionsReply, RoleDetails,
+    RoleDetailsReply, RolePatch, RoleRights, SetUserRequest, SignInRequest, TokenInfo, TokensReply, UserExportPart,
+    UserExportReply, UserExportRequest, UserInfo, UserPatch, UsersReply,
 };
 
 const USERS: &str = "/v1/auth/users/";
@@ -66,8 +60,6 @@ fn secret(status: StatusCode, new: NewToken, other_administrators: Vec<String>) 
 /// Get the authentication status and the caller
 #[utoipa::path(get, path = "/v1/auth", tag = "users", responses(
     (status = 200, description = "the current state on this node", body = AuthReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -81,8 +73,6 @@ pub(in crate::api) async fn get_auth(api: &Api, call: &Call) -> Result<Response,
 /// user may ask. While authentication is disabled, every caller has all permissions.
 #[utoipa::path(get, path = "/v1/auth/permissions", tag = "users", responses(
     (status = 200, description = "the current state on this node", body = PermissionsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_permissions(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -107,12 +97,9 @@ pub(in crate::api) async fn get_permissions(api: &Api, call: &Call) -> Result<Re
 /// Creates the first administrator in the same step and returns that user's token, so nobody is locked out. Of two
 /// concurrent requests, one is rejected.
 #[utoipa::path(post, path = "/v1/auth/enable", tag = "users", request_body(content = EnableAuthRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 201, description = "authentication is enabled; the token is shown only this once", body = NewTokenReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is already enabled",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is already enabled"),
 ))]
 pub(in crate::api) async fn enable_auth(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let EnableAuthRequest { user, token } = body::read_json(api, call, body, "{\"user\": \"root\"}").await?;
@@ -125,12 +112,8 @@ pub(in crate::api) async fn enable_auth(api: &Api, call: &Call, body: Body) -> R
 ///
 /// Users, roles and tokens are kept, and apply again when authentication is enabled.
 #[utoipa::path(post, path = "/v1/auth/disable", tag = "users", responses(
+    Unavailable, OutcomeUnknown,
     (status = 200, description = "authentication is disabled", body = AuthReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn disable_auth(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -140,14 +123,10 @@ pub(in crate::api) async fn disable_auth(api: &Api, call: &Call) -> Result<Respo
 
 /// Sign in with a password to get a token
 #[utoipa::path(post, path = "/v1/auth/sign-in", tag = "users", request_body(content = SignInRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 401, description = "unauthenticated: unknown user or wrong password",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is disabled",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 401, description = "unauthenticated: unknown user or wrong password"),
+    (status = 409, description = "conflict: authentication is disabled"),
 ))]
 pub(in crate::api) async fn sign_in(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let example = "{\"user\": \"ada\", \"password\": \"...\"}";
@@ -163,8 +142,6 @@ fn user_info(name: &str, user: &User) -> UserInfo {
 /// List users
 #[utoipa::path(get, path = "/v1/auth/users", tag = "users", responses(
     (status = 200, description = "sorted by name", body = UsersReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_users(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -173,13 +150,9 @@ pub(in crate::api) async fn list_users(api: &Api, call: &Call) -> Result<Respons
 }
 
 /// Get a user
-#[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the user name, percent-encoded"),
-), responses(
+#[utoipa::path(get, path = "/v1/auth/users/{name}", tag = "users", params(UserPath), responses(
+    NotFound,
     (status = 200, description = "the current state on this node", body = UserInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -194,14 +167,10 @@ pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response,
 #[utoipa::path(put, path = "/v1/auth/users/{name}", tag = "users", params(
     ("name" = String, Path, description = "the user name, percent-encoded: 1 to 255 bytes without spaces"),
 ), request_body(content = SetUserRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 200, description = "the state after the change", body = UserInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found: a role", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no administrator would be left",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found: a role"),
+    (status = 409, description = "conflict: no administrator would be left"),
 ))]
 pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let SetUserRequest { roles, password } = body::read_json(api, call, body, "{\"roles\": [\"reader\"]}").await?;
@@ -215,18 +184,12 @@ pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Resu
 ///
 /// The change is atomic, and keeps the roles that it does not name. Concurrent changes therefore never overwrite
 /// each other.
-#[utoipa::path(patch, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the user name, percent-encoded"),
-), request_body(content = UserPatch), responses(
-    BodyErrorResponses,
+#[utoipa::path(patch, path = "/v1/auth/users/{name}", tag = "users", params(UserPath),
+    request_body(content = UserPatch), responses(
+    BodyErrors, NotFound, OutcomeUnknown,
     (status = 200, description = "the state after the change", body = UserInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the user lacks one of the roles to revoke, the user to create exists, \
-        or no administrator would be left",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the user lacks one of the roles to revoke, the user to create exists, or \
+        no administrator would be left"),
 ))]
 pub(in crate::api) async fn patch_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let UserPatch { grant, revoke, password, create } =
@@ -238,16 +201,10 @@ pub(in crate::api) async fn patch_user(api: &Api, call: &Call, body: Body) -> Re
 }
 
 /// Delete a user and its tokens
-#[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the user name, percent-encoded"),
-), responses(
+#[utoipa::path(delete, path = "/v1/auth/users/{name}", tag = "users", params(UserPath), responses(
+    NotFound, OutcomeUnknown,
     (status = 200, description = "deleted; its last state", body = UserInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no administrator would be left",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no administrator would be left"),
 ))]
 pub(in crate::api) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -259,8 +216,6 @@ pub(in crate::api) async fn delete_user(api: &Api, call: &Call) -> Result<Respon
 /// List roles
 #[utoipa::path(get, path = "/v1/auth/roles", tag = "users", responses(
     (status = 200, description = "sorted by name", body = RoleDetailsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -272,13 +227,9 @@ pub(in crate::api) async fn list_roles(api: &Api, call: &Call) -> Result<Respons
 }
 
 /// Get a role
-#[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name, percent-encoded"),
-), responses(
+#[utoipa::path(get, path = "/v1/auth/roles/{name}", tag = "users", params(RolePath), responses(
+    NotFound,
     (status = 200, description = "the current state on this node", body = RoleDetails),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -293,12 +244,9 @@ pub(in crate::api) async fn get_role(api: &Api, call: &Call) -> Result<Response,
 #[utoipa::path(put, path = "/v1/auth/roles/{name}", tag = "users", params(
     ("name" = String, Path, description = "the role name: 1 to 64 of the characters a-z, A-Z, 0-9, '.', '_' and '-'"),
 ), request_body(content = RoleRights), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 200, description = "the state after the change", body = RoleDetails),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict"),
 ))]
 pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -318,17 +266,12 @@ pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Resu
 ///
 /// The change is atomic, and keeps the permissions that it does not name. Concurrent changes therefore never overwrite
 /// each other.
-#[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name, percent-encoded"),
-), request_body(content = RolePatch), responses(
-    BodyErrorResponses,
+#[utoipa::path(patch, path = "/v1/auth/roles/{name}", tag = "users", params(RolePath),
+    request_body(content = RolePatch), responses(
+    BodyErrors, NotFound, OutcomeUnknown,
     (status = 200, description = "the state after the change", body = RoleDetails),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the role lacks one of the permissions to revoke, or the role to create exists",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409,
+        description = "conflict: the role lacks one of the permissions to revoke, or the role to create exists"),
 ))]
 pub(in crate::api) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -342,14 +285,9 @@ pub(in crate::api) async fn patch_role(api: &Api, call: &Call, body: Body) -> Re
 }
 
 /// Delete a role and remove it from its users
-#[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(
-    ("name" = String, Path, description = "the role name, percent-encoded"),
-), responses(
+#[utoipa::path(delete, path = "/v1/auth/roles/{name}", tag = "users", params(RolePath), responses(
+    NotFound, OutcomeUnknown,
     (status = 200, description = "deleted; its last state", body = RoleDetails),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_role(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -367,8 +305,6 @@ fn token_info(id: String, token: Token) -> TokenInfo {
 /// Your own; an administrator sees all.
 #[utoipa::path(get, path = "/v1/auth/tokens", tag = "users", responses(
     (status = 200, description = "the tokens, without their secrets", body = TokensReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 401, description = "unauthenticated", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_tokens(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -381,12 +317,9 @@ pub(in crate::api) async fn list_tokens(api: &Api, call: &Call) -> Result<Respon
 /// A user can create tokens for itself, which expire no later than the token of the request. An administrator can
 /// create tokens for any user.
 #[utoipa::path(post, path = "/v1/auth/tokens", tag = "users", request_body(content = NewTokenRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, OutcomeUnknown,
     (status = 201, description = "the token is shown this once", body = NewTokenReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found: the user", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "not_found: the user"),
 ))]
 pub(in crate::api) async fn post_token(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let NewTokenRequest { user, ttl_seconds, note } = body::read_json(api, call, body, "{\"user\": \"ada\"}").await?;
@@ -400,12 +333,9 @@ pub(in crate::api) async fn post_token(api: &Api, call: &Call, body: Body) -> Re
 #[utoipa::path(delete, path = "/v1/auth/tokens/{id}", tag = "users", params(
     ("id" = String, Path, description = "the token id, which is also part of the token"),
 ), responses(
+    NotFound, OutcomeUnknown,
     (status = 200, description = "the token was revoked", body = TokenInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: no administrator would be left who can sign in",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: no administrator would be left who can sign in"),
 ))]
 pub(in crate::api) async fn delete_token(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -418,9 +348,7 @@ pub(in crate::api) async fn delete_token(api: &Api, call: &Call) -> Result<Respo
 /// A mirror that copies users polls this. The response has no parts, so it reveals no hash and is not audited.
 #[utoipa::path(get, path = "/v1/auth/export", tag = "users", responses(
     (status = 200, description = "the version, by a linearizable read", body = UserExportReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is disabled",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled"),
 ))]
 pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -432,11 +360,9 @@ pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result
 /// For a mirror that copies users. It needs an administrator, and is audited. A response has about 1 MiB of the parts
 /// that the caller lacks; the caller repeats the request until it has all parts of one version.
 #[utoipa::path(post, path = "/v1/auth/export", tag = "users", request_body(content = UserExportRequest), responses(
-    BodyErrorResponses,
+    BodyErrors,
     (status = 200, description = "the version and some parts, by a linearizable read", body = UserExportReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: authentication is disabled",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: authentication is disabled"),
 ))]
 pub(in crate::api) async fn export_users(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;

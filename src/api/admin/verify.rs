@@ -1,15 +1,8 @@
 //! `/v1/verify`: shows the status of replica verification, and starts a scrub on all members.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::Failure;
+use crate::api::prelude::*;
 use crate::node::ScrubSpeed;
-use crate::wire::{Problem, VerifyReply};
+use crate::wire::VerifyReply;
 
 /// The largest body that a request to start a scrub may have. The body is ignored.
 const BODY_BYTES_MAX: usize = 1024;
@@ -18,12 +11,9 @@ const BODY_BYTES_MAX: usize = 1024;
 ///
 /// For each member: whether its replica can be trusted, the progress and result of its scrub, and the report of the newest
 /// difference. Any node answers for all members, even a quarantined one.
-#[utoipa::path(get, path = "/v1/verify", tag = "operations", params(
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(get, path = "/v1/verify", tag = "operations", params(Timeout), responses(
+    NotReady,
     (status = 200, description = "the status of each member", body = VerifyReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_verify(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -37,14 +27,12 @@ pub(in crate::api) async fn get_verify(api: &Api, call: &mut Call) -> Result<Res
 /// member is `pending`. A member that is already working on such a request continues with it.
 #[utoipa::path(post, path = "/v1/verify", tag = "operations", params(
     ("throttled" = Option<bool>, Query, description = "read as slowly as a regular scrub; false by default"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    NotReady,
     (status = 202, description = "the members that answered have started", body = VerifyReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 408, description = "bad_request: the body arrived too slowly",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "value_too_large", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
+    (status = 408, description = "bad_request: the body arrived too slowly"),
+    (status = 413, description = "value_too_large"),
 ))]
 pub(in crate::api) async fn post_verify(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let is_throttled = call.query(&["throttled"])?.flag("throttled")?.unwrap_or(false);

@@ -2,16 +2,9 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json, only};
+use crate::api::prelude::*;
+use crate::api::request::call::only;
 use crate::api::request::path::key_in;
-use crate::api::response::counted::counted_json;
-use crate::api::response::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::node::WriteError;
 use crate::service::{ListedLease, ServiceError, new_lease_id};
 use crate::state::{Lease, OpReply, Txn, TxnOp};
@@ -19,8 +12,8 @@ use crate::types::limits::TTL_SECONDS_MAX;
 use crate::types::units::format_duration;
 use crate::types::{Key, LeaseId};
 use crate::wire::{
-    AnyLeasesPage, DeleteReply, GrantLeaseRequest, Invalid, LeaseDetails, LeaseDetailsPage, LeaseInfo, LeaseReply,
-    LeasesReply, OutcomeReply, Problem, TxnReply,
+    AnyLeasesPage, DeleteReply, GrantLeaseRequest, LeaseDetails, LeaseDetailsPage, LeaseInfo, LeaseReply, LeasesReply,
+    OutcomeReply, TxnReply,
 };
 
 const PATH_PREFIX: &str = "/v1/leases/";
@@ -76,13 +69,10 @@ fn details(ListedLease { id, lease, left, keys, key_count, more_keys }: ListedLe
     ("limit" = Option<u64>, Query, description = "maximum number of leases, 1 to 10,000; 1,000 by default"),
     ("details" = Option<bool>, Query, description = "add the remaining time, the owner and the first keys of each \
         lease; limit is then at most 1,000, and 100 by default"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "leases in the order of their ids", body = AnyLeasesPage),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_leases(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["after", "limit", "details"])?;
@@ -106,20 +96,12 @@ pub(in crate::api) async fn list_leases(api: &Api, call: &mut Call) -> Result<Re
 ///
 /// Keys attached to the lease (`PUT /v1/kv/{key}?lease=`) are deleted together if it is not kept alive within its TTL.
 /// The TTL restarts when the leader changes, so a lease never expires early.
-#[utoipa::path(post, path = "/v1/leases", tag = "leases", params(
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), request_body(content = GrantLeaseRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/leases", tag = "leases", params(IdempotencyKey, Timeout),
+    request_body(content = GrantLeaseRequest), responses(
+    BodyErrors, IdempotencyMismatch, OutcomeUnknown,
     (status = 201, description = "granted", body = LeaseReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: the id is in use",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: no majority has enough free disk space",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: the id is in use"),
+    (status = 507, description = "quota_exceeded: no majority has enough free disk space"),
 ))]
 pub(in crate::api) async fn post_lease(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -142,16 +124,13 @@ pub(in crate::api) async fn post_lease(api: &Api, call: &mut Call, body: Body) -
 
 /// Get a lease
 #[utoipa::path(get, path = "/v1/leases/{id}", tag = "leases", params(
-    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
-    ("key" = Option<String>, Query, description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    LeasePath,
+    ("key" = Option<String>, Query,
+        description = "a key of the lease: permission to read it is then enough, and no other key is listed"),
+    Timeout,
 ), responses(
+    LeaseNotFound, TooManyRequests, Unavailable,
     (status = 200, description = "the lease's TTL and keys", body = LeaseInfo),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_lease(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let key = call.query(&["key"])?.bytes("key").map(|key| Key::new(key.to_vec())).transpose().map_err(Invalid::key)?;
@@ -169,20 +148,9 @@ pub(in crate::api) async fn get_lease(api: &Api, call: &mut Call) -> Result<Resp
 /// Revoke a lease
 ///
 /// Deletes its keys; up to 10,000 of them at one revision.
-#[utoipa::path(delete, path = "/v1/leases/{id}", tag = "leases", params(
-    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(delete, path = "/v1/leases/{id}", tag = "leases", params(LeasePath, IdempotencyKey, Timeout), responses(
+    LeaseNotFound, IdempotencyMismatch, TooManyRequests, Unavailable, OutcomeUnknown,
     (status = 200, description = "the lease was revoked", body = DeleteReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_lease(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -202,17 +170,10 @@ pub(in crate::api) async fn delete_lease(api: &Api, call: &mut Call) -> Result<R
 /// Keep a lease alive
 ///
 /// Restarts its TTL. Nothing is written to the log.
-#[utoipa::path(post, path = "/v1/leases/{id}/keepalive", tag = "leases", params(
-    ("id" = String, Path, description = "its id in decimal, signed or unsigned"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(post, path = "/v1/leases/{id}/keepalive", tag = "leases", params(LeasePath, Timeout), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "the lease was renewed", body = LeaseReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found: the lease expired or was revoked, and its keys are deleted",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "lease_not_found: the lease expired or was revoked, and its keys are deleted"),
 ))]
 pub(in crate::api) async fn keep_lease(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -227,14 +188,11 @@ pub(in crate::api) async fn keep_lease(api: &Api, call: &Call) -> Result<Respons
 /// far. It may still be applied until its deadline.
 #[utoipa::path(get, path = "/v1/outcomes/{key}", tag = "keys", params(
     ("key" = String, Path, description = "the idempotency key, percent-encoded"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "the request was applied", body = OutcomeReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "outcome_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "outcome_not_found"),
 ))]
 pub(in crate::api) async fn get_outcome(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.query(&[])?;

@@ -1,16 +1,10 @@
 //! `GET /v1/locks`: the locks and elections under a prefix, with their holders and waiters.
 
-use axum::response::Response;
-use bytes::Bytes;
-
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::cursor;
-use crate::api::response::counted::counted_json;
-use crate::api::response::problem::Failure;
 use crate::service::{ListLocks, ListedClaim, ListedLock};
 use crate::types::KeyRange;
-use crate::wire::{Invalid, LockClaim, LockDetails, LocksPage, Problem};
+use crate::wire::{LockClaim, LockDetails, LocksPage};
 
 const CURSOR_MAGIC: [u8; 4] = *b"qlck";
 
@@ -43,13 +37,10 @@ fn lock(ListedLock { name, holder, waiters, waiter_count }: ListedLock) -> LockD
     ("prefix" = Option<String>, Query, description = "only locks whose name, followed by a slash, has this prefix"),
     ("limit" = Option<u64>, Query, description = "maximum locks per page, 1 to 1,000; 100 by default"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page; repeat the prefix with it"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    InvalidRange, TooManyRequests, Unavailable,
     (status = 200, description = "a page of locks", body = LocksPage),
-    (status = 400, description = "bad_request, invalid_range", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_locks(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["prefix", "limit", "cursor"])?;

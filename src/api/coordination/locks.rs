@@ -4,25 +4,16 @@
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
-use http::StatusCode;
-
 use super::leases;
-use crate::api::context::Api;
 use crate::api::keys::watch::{self, MessageSource};
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
+use crate::api::prelude::*;
 use crate::api::request::path::key_in;
-use crate::api::response::counted::counted_json;
-use crate::api::response::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::node::{ChangeBatch, Consistency};
 use crate::service::{Caller, Claim, Freshness, HeldLock, Watch, WatchStatus, WatchUpdate, Watcher, new_lease_id};
 use crate::state::Permission;
 use crate::types::{KeyRange, LeaseId, Selector};
 use crate::wire::size::Encoding;
-use crate::wire::{CampaignRequest, DeleteReply, Invalid, LockReply, LockRequest, Problem, WatchMessage};
+use crate::wire::{CampaignRequest, DeleteReply, LockReply, LockRequest, WatchMessage};
 
 const LOCKS: &str = "/v1/locks/";
 const ELECTIONS: &str = "/v1/elections/";
@@ -48,16 +39,9 @@ impl From<HeldLock> for LockReply {
 /// Get the holder of a lock
 ///
 /// Requires the `read` permission on the keys of the lock.
-#[utoipa::path(get, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), responses(
+#[utoipa::path(get, path = "/v1/locks/{name}", tag = "leases", params(LockName, Timeout), responses(
+    InvalidKey, LockNotHeld, TooManyRequests, Unavailable,
     (status = 200, description = "the holder", body = LockReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lock_not_held", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_lock(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -70,17 +54,11 @@ pub(in crate::api) async fn get_lock(api: &Api, call: &Call) -> Result<Response,
 /// lock in arrival order. With an existing lease, a waiter that times out keeps its position until it asks again,
 /// releases the lock, or the lease ends. A lease can expire while its holder is paused, so services that the holder
 /// calls should check the fencing token.
-#[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
-), request_body(content = LockRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/locks/{name}", tag = "leases", params(LockName), request_body(content = LockRequest),
+    responses(
+    BodyErrors, InvalidKey, LeaseNotFound, OutcomeUnknown, QuotaExceeded,
     (status = 200, description = "the lock is held", body = LockReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held; conflict: a key under this name is not a lock key",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "lock_held; conflict: a key under this name is not a lock key"),
 ))]
 pub(in crate::api) async fn post_lock(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: LockRequest = body::read_json(api, call, body, LOCK_EXAMPLE).await?;
@@ -89,16 +67,11 @@ pub(in crate::api) async fn post_lock(api: &Api, call: &mut Call, body: Body) ->
 
 /// Release a lock
 #[utoipa::path(delete, path = "/v1/locks/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the lock, percent-encoded; `/` needs no encoding"),
+    LockName,
     ("lease" = String, Query, description = "the lease that it is held with"),
 ), responses(
+    InvalidKey, LockNotHeld, TooManyRequests, Unavailable, OutcomeUnknown,
     (status = 200, description = "released", body = DeleteReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lock_not_held", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_lock(api: &Api, call: &Call) -> Result<Response, Failure> {
     release(api, call, LOCKS).await
@@ -109,17 +82,15 @@ pub(in crate::api) async fn delete_lock(api: &Api, call: &Call) -> Result<Respon
 /// With `watch=true`, the response is a stream like that of `GET /v1/watch`. It has a `leader` message at the start and
 /// at each change of leader. Requires the `read` permission on the keys of the election.
 #[utoipa::path(get, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
+    ElectionName,
     ("watch" = Option<bool>, Query, description = "watch for changes of the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    InvalidKey, TooManyRequests, Unavailable,
     (status = 200, description = "the leader",
-        content((LockReply = "application/json"), (WatchMessage = "text/event-stream"), (WatchMessage = "application/x-ndjson"))),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lock_not_held: the election has no leader", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
+        content((LockReply = "application/json"), (WatchMessage = "text/event-stream"),
+            (WatchMessage = "application/x-ndjson"))),
+    (status = 404, description = "lock_not_held: the election has no leader"),
 ))]
 pub(in crate::api) async fn get_election(api: &Api, call: &Call) -> Result<Response, Failure> {
     if !call.query(&["watch"])?.flag("watch")?.unwrap_or(false) {
@@ -196,17 +167,12 @@ impl ElectionWatch {
 ///
 /// Responds once this candidate is the leader. Campaigning again with the same lease replaces the value, and keeps the
 /// position and the fencing token. Otherwise it behaves like a lock.
-#[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
-), request_body(content = CampaignRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/elections/{name}", tag = "leases", params(ElectionName),
+    request_body(content = CampaignRequest), responses(
+    BodyErrors, InvalidKey, LeaseNotFound, OutcomeUnknown, QuotaExceeded,
     (status = 200, description = "the candidate is the leader", body = LockReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "lock_held: another candidate is the leader; conflict: a key under this name is not a lock key",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
+    (status = 409,
+        description = "lock_held: another candidate is the leader; conflict: a key under this name is not a lock key"),
 ))]
 pub(in crate::api) async fn post_election(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let request: CampaignRequest = body::read_json(api, call, body, ELECTION_EXAMPLE).await?;
@@ -216,16 +182,11 @@ pub(in crate::api) async fn post_election(api: &Api, call: &mut Call, body: Body
 
 /// Resign, or withdraw a candidacy
 #[utoipa::path(delete, path = "/v1/elections/{name}", tag = "leases", params(
-    ("name" = String, Path, description = "the election, percent-encoded; `/` needs no encoding"),
+    ElectionName,
     ("lease" = String, Query, description = "the lease of the candidate"),
 ), responses(
+    InvalidKey, LockNotHeld, TooManyRequests, Unavailable, OutcomeUnknown,
     (status = 200, description = "the candidate has resigned", body = DeleteReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lock_not_held", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn delete_election(api: &Api, call: &Call) -> Result<Response, Failure> {
     release(api, call, ELECTIONS).await

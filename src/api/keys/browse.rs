@@ -2,19 +2,13 @@
 //!
 //! All pages of a cursor are read at one revision, and each page is authorized for the whole range.
 
-use axum::response::Response;
-use bytes::Bytes;
 use http::header;
 use serde::{Deserialize, Serialize};
 
 use super::list;
-use crate::api::context::Api;
+use crate::api::prelude::*;
 use crate::api::request::accept::VARY;
-use crate::api::request::call::Call;
 use crate::api::request::cursor;
-use crate::api::request::query::Query;
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::Failure;
 use crate::node::{Consistency, ReadError};
 use crate::service::{Freshness, ResponseBudget};
 use crate::state::{self, RangeRead, StateView};
@@ -22,7 +16,7 @@ use crate::storage::Order;
 use crate::types::limits::{JSON_INTEGER_MAX, KEY_BYTES_MAX, PAGE_BYTES_MAX};
 use crate::types::{KeyRange, Revision};
 use crate::wire::size::Encoding;
-use crate::wire::{Invalid, Record, SearchPage, TreePage};
+use crate::wire::{Record, SearchPage, TreePage};
 
 const CURSOR_MAGIC: [u8; 4] = *b"qbrw";
 

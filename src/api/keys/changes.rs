@@ -2,21 +2,17 @@
 
 mod events;
 
-use axum::response::Response;
 use serde::{Deserialize, Serialize};
 
 use self::events::{EventCollector, EventKind, Grouping, OpenDeletes, shown_time};
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::cursor;
-use crate::api::request::query::{Query, shown};
-use crate::api::response::counted::{counted_json, encode, scanned_json};
-use crate::api::response::problem::Failure;
+use crate::api::request::query::shown;
 use crate::service::WriterSearch;
 use crate::state::{ChangePosition, StateView};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{KeyRange, Revision, WallTime};
-use crate::wire::{ChangesPage, Invalid, Problem, RevisionWriter, WritersPage};
+use crate::wire::{ChangesPage, RevisionWriter, WritersPage};
 
 const PARAMETERS: &[&str] =
     &["prefix", "view", "since_unix_ms", "until_unix_ms", "from_revision", "to_revision", "limit", "cursor"];
@@ -83,20 +79,18 @@ impl SpanBounds {
 /// not authorized to read are neither listed nor counted. Each page examines a bounded part of the history.
 #[utoipa::path(get, path = "/v1/changes", tag = "keys", params(
     ("prefix" = Option<String>, Query, description = "all keys by default"),
-    ("view" = Option<String>, Query, description = "revisions (default): one event for each revision; deleted: one \
-        for each deleted key; summary: one for each mass delete, and puts and deletes by period"),
+    ("view" = Option<String>, Query, description = "revisions (default): one event for each revision; deleted: one for \
+        each deleted key; summary: one for each mass delete, and puts and deletes by period"),
     ("since_unix_ms" = Option<u64>, Query, description = "only changes that can be from this time or later"),
     ("until_unix_ms" = Option<u64>, Query, description = "only changes that can be from this time or earlier"),
     ("from_revision" = Option<u64>, Query, description = "the first revision"),
     ("to_revision" = Option<u64>, Query, description = "the last revision"),
     ("limit" = Option<u64>, Query, description = "events per page, 1 to 1,000; 100 by default"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page; repeat prefix and view"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "a page of changes", body = ChangesPage),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_changes(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
@@ -145,12 +139,10 @@ pub(in crate::api) async fn list_changes(api: &Api, call: &mut Call) -> Result<R
 #[utoipa::path(get, path = "/v1/audit/writers", tag = "keys", params(
     ("revisions" = Option<String>, Query, description = "up to 200 revisions, separated by commas"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page; it replaces revisions"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "the writers that this page found", body = WritersPage),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn find_writers(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["revisions", "cursor"])?;

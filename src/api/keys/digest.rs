@@ -2,19 +2,14 @@
 //!
 //! Equal keys and values give the same hash, whatever their revisions and the server version.
 
-use axum::response::Response;
-use http::StatusCode;
-
 use super::kv::selector_of;
-use crate::api::context::Api;
-use crate::api::request::call::{Call, json};
+use crate::api::prelude::*;
 use crate::api::request::freshness;
-use crate::api::response::problem::Failure;
 use crate::node::{DigestScope, ReadError};
 use crate::types::Key;
 use crate::types::limits::KEY_BYTES_MAX;
 use crate::types::{self, KeyRange};
-use crate::wire::{DigestReply, Problem, Selector};
+use crate::wire::{DigestReply, Selector};
 
 const PARAMETERS: &[&str] =
     &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
@@ -29,28 +24,17 @@ const KEYS_DEFAULT: u64 = 10_000;
 /// return the same hash. Revisions, versions and leases are ignored. To continue, set `start` to `last` followed by a
 /// zero byte.
 #[utoipa::path(get, path = "/v1/digest", tag = "keys", params(
-    ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
-    ("start" = Option<String>, Query, description = "the inclusive lower bound"),
-    ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
-    ("skip" = Option<u64>, Query, description = "ignore this many leading bytes of each key, to compare keys under \
-        different prefixes"),
-    ("limit" = Option<u64>, Query, description = "maximum number of keys, 1 to 100,000; 10,000 by default. Fewer may \
-        be read if values are large"),
-    ("confirm" = Option<bool>, Query, description = "respond with 503 unless a majority of the voters has the same \
-        hash; false by default"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
-    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
-    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
-    ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    RangePrefix, RangeStart, RangeEnd,
+    ("skip" = Option<u64>, Query,
+        description = "ignore this many leading bytes of each key, to compare keys under different prefixes"),
+    ("limit" = Option<u64>, Query,
+        description = "maximum number of keys, 1 to 100,000; 10,000 by default. Fewer may be read if values are large"),
+    ("confirm" = Option<bool>, Query,
+        description = "respond with 503 unless a majority of the voters has the same hash; false by default"),
+    ReadConsistency, MaxStaleness, MinRevision, AtRevision, PreferLocal, Timeout,
 ), responses(
+    InvalidRange, RevisionCompacted, UnavailableOrStale,
     (status = 200, description = "the digest", body = DigestReply),
-    (status = 400, description = "bad_request, invalid_range",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_digest(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;

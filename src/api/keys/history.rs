@@ -2,20 +2,15 @@
 //!
 //! The key can also be a query parameter, because browsers remove the segments `.` and `..` from a path.
 
-use axum::response::Response;
-
 use super::browse::json_size;
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::freshness;
 use crate::api::request::path::key_in;
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::Failure;
 use crate::node::ReadError;
 use crate::state::{HistoryRead, KeySpan};
 use crate::types::Key;
 use crate::types::limits::PAGE_BYTES_MAX;
-use crate::wire::{HistoryPage, Invalid, Problem};
+use crate::wire::HistoryPage;
 
 const PATH_PREFIX: &str = "/v1/history/";
 
@@ -35,21 +30,13 @@ const VERSIONS_DEFAULT: u64 = 100;
     ("key" = String, Path, description = "the key, percent-encoded"),
     ("limit" = Option<u64>, Query,
         description = "maximum versions per page, 1 to 1,000; 100 by default. A page of large values may have fewer"),
-    ("keys_only" = Option<bool>, Query, description = "leave the values out"),
+    KeysOnly,
     ("revision" = Option<u64>, Query,
         description = "start with the version in effect at this revision; next_revision of the previous page"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
-    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
-    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
-    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ReadConsistency, MaxStaleness, MinRevision, PreferLocal, Timeout,
 ), responses(
+    InvalidKey, RevisionCompacted, TooManyRequests, UnavailableOrStale,
     (status = 200, description = "a page of versions", body = HistoryPage),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_history(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let key = key_in(call.head.uri.path().strip_prefix(PATH_PREFIX).unwrap_or_default())?;
@@ -62,20 +49,12 @@ pub(in crate::api) async fn get_history(api: &Api, call: &mut Call) -> Result<Re
 #[utoipa::path(get, path = "/v1/history", tag = "keys", params(
     ("key" = String, Query, description = "the key; a plus is `%2B`, `+` a space"),
     ("limit" = Option<u64>, Query, description = "maximum versions per page, 1 to 1,000; 100 by default"),
-    ("keys_only" = Option<bool>, Query, description = "leave the values out"),
+    KeysOnly,
     ("revision" = Option<u64>, Query, description = "start with the version in effect at this revision"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
-    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
-    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
-    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ReadConsistency, MaxStaleness, MinRevision, PreferLocal, Timeout,
 ), responses(
+    InvalidKey, RevisionCompacted, TooManyRequests, UnavailableOrStale,
     (status = 200, description = "a page of versions", body = HistoryPage),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_history_by_query(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let key = call.query(PARAMETERS)?.bytes("key").map(<[u8]>::to_vec);

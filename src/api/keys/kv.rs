@@ -6,28 +6,22 @@ mod dataref;
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::Response;
 use http::header::{self, HeaderName, HeaderValue};
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, Method};
 
 use self::dataref::Dataref;
-use crate::api::context::Api;
 use crate::api::coordination::leases;
+use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
-use crate::api::request::body;
-use crate::api::request::call::{Call, DURABILITY, json, only};
+use crate::api::request::call::{DURABILITY, only};
 use crate::api::request::etag::{Form, etag};
 use crate::api::request::freshness;
 use crate::api::request::path::key_of;
 use crate::api::request::precondition::{GuardedWrite, Precondition, ReadVerdict};
-use crate::api::request::query::Query;
-use crate::api::response::counted::{counted_json, encode, scanned_json};
-use crate::api::response::problem::{BodyErrorResponses, Failure, HttpError};
 use crate::service::is_counted;
 use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
 use crate::types::LeaseId;
-use crate::wire::{DeleteReply, Invalid, Problem, PutReply, RawBytes, Record, Selector};
+use crate::wire::{DeleteReply, PutReply, RawBytes, Record, Selector};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("quorate-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("quorate-version");
@@ -62,30 +56,20 @@ const DELETE: &[&str] = &[DURABILITY];
 /// Returns the raw value, or the record if `Accept` prefers `application/json`. The entity tag is the key's mod
 /// revision, with a leading zero for the record. `If-Match` accepts both.
 #[utoipa::path(get, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
-    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
-    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
-    ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("dataref" = Option<String>, Query, description = "in URLs from a feed: value, or data for the event's data; a value \
-        that is still current is returned even if the revision is compacted"),
+    KeyPath, ReadConsistency, MaxStaleness, MinRevision, AtRevision,
+    ("dataref" = Option<String>, Query, description = "in URLs from a feed: value, or data for the event's data; a \
+        value that is still current is returned even if the revision is compacted"),
     ("as" = Option<String>, Query, description = "with dataref=data: the key to report instead of the stored one"),
     ("If-None-Match" = Option<String>, Header, description = "304 if the key still has this entity tag"),
     ("If-Match" = Option<String>, Header, description = "412 if the key is not at this mod revision"),
-    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    PreferLocal, Timeout,
 ), responses(
+    InvalidKey, RevisionCompacted, PreconditionFailed, TooManyRequests, UnavailableOrStale,
     // Only the default media type is listed: given both, a generated client parses the raw value as a record.
-    (status = 200, description = "the value; with `Accept: application/json`, a `Record` instead",
-        body = RawBytes, content_type = "application/octet-stream"),
+    (status = 200, description = "the value; with `Accept: application/json`, a `Record` instead", body = RawBytes,
+        content_type = "application/octet-stream"),
     (status = 304, description = "the key has not changed"),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "key_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 412, description = "precondition_failed", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "key_not_found"),
 ))]
 pub(in crate::api) async fn get_key(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let key = key_of(call.head.uri.path())?;
@@ -135,9 +119,10 @@ pub(in crate::api) async fn get_key(api: &Api, call: &mut Call) -> Result<Respon
 /// Check whether a key exists
 ///
 /// Like `GET`, but returns only the headers.
-#[utoipa::path(head, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
-), responses((status = 200, description = "the key exists"), (status = 404, description = "the key does not exist")))]
+#[utoipa::path(head, path = "/v1/kv/{key}", tag = "keys", params(KeyPath), responses(
+    (status = 200, description = "the key exists"),
+    (status = 404, description = "the key does not exist"),
+))]
 #[expect(dead_code, reason = "the document needs an operation of its own; get_key does the work")]
 pub(in crate::api) fn head_key() {}
 
@@ -198,33 +183,22 @@ fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
 /// The body is the value, byte for byte. With `ttl`, the key expires unless it is put again or its lease is kept alive
 /// in time. Without `lease` and `ttl`, the key is detached from any lease and does not expire.
 #[utoipa::path(put, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
-    ("lease" = Option<String>, Query, description = "attach the key to this lease; the key is deleted when the lease ends"),
+    KeyPath,
+    ("lease" = Option<String>, Query,
+        description = "attach the key to this lease; the key is deleted when the lease ends"),
     ("ttl" = Option<String>, Query, description = "time to live, such as 30s; 1s to 285years"),
-    ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
+    Durability,
     ("If-Match" = Option<String>, Header,
         description = "write only if the key is at this mod revision; * if it exists"),
     ("If-None-Match" = Option<String>, Header, description = "* writes only if the key does not exist"),
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    IdempotencyKey, PreferRedirect, Timeout,
 ), request_body(content = RawBytes, content_type = "application/octet-stream"), responses(
-    BodyErrorResponses,
+    BodyErrors, RedirectToLeader, InvalidKey, LeaseNotFound, PreconditionFailed, IdempotencyMismatch,
+    UnknownOrNotOffsite,
     (status = 200, description = "updated", body = PutReply),
     (status = 201, description = "created", body = PutReply),
-    (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "lease_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 412, description = "precondition_failed", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: off-site durability is unavailable, or the lease belongs to another key",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: off-site durability is unavailable, or the lease belongs to another key"),
+    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space"),
 ))]
 pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     note_durability(call, PUT)?;
@@ -260,27 +234,15 @@ pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> R
 
 /// Delete one key
 #[utoipa::path(delete, path = "/v1/kv/{key}", tag = "keys", params(
-    ("key" = String, Path, description = "1 to 4,096 bytes, percent-encoded; `/` needs no encoding"),
-    ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
+    KeyPath, Durability,
     ("If-Match" = Option<String>, Header, description = "delete only if the key is at this mod revision"),
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    IdempotencyKey, PreferRedirect, Timeout,
 ), responses(
+    RedirectToLeader, InvalidKey, PreconditionFailed, TooManyRequests, Unavailable, IdempotencyMismatch,
+    UnknownOrNotOffsite,
     (status = 200, description = "deleted", body = DeleteReply),
-    (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "key_not_found", body = Problem, content_type = "application/problem+json"),
-    (status = 412, description = "precondition_failed", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: off-site durability is unavailable", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
+    (status = 404, description = "key_not_found"),
+    (status = 409, description = "conflict: off-site durability is unavailable"),
 ))]
 pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     note_durability(call, DELETE)?;
@@ -305,27 +267,13 @@ pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Res
 /// The range must be named: `prefix` (the empty one is every key), or both `start` and `end` (an empty one is the end
 /// of the key space). A range of more than 100,000 keys is refused; delete it in parts.
 #[utoipa::path(delete, path = "/v1/kv", tag = "keys", params(
-    ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
-    ("start" = Option<String>, Query, description = "the inclusive lower bound"),
+    RangePrefix, RangeStart,
     ("end" = Option<String>, Query, description = "the exclusive upper bound"),
-    ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Durability, IdempotencyKey, PreferRedirect, Timeout,
 ), responses(
+    RedirectToLeader, InvalidRange, TooManyRequests, Unavailable, IdempotencyMismatch, UnknownOrNotOffsite,
     (status = 200, description = "deleted", body = DeleteReply),
-    (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
-    (status = 400, description = "bad_request, invalid_range",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: off-site durability is unavailable", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: off-site durability is unavailable"),
 ))]
 pub(in crate::api) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     note_durability(call, RANGE)?;

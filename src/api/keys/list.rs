@@ -3,23 +3,16 @@
 //! All pages of a cursor, and all lines of a stream, are read at one revision. A request holds at most one page in
 //! memory, and a slow client pauses the reading. Disk reads run on a limited number of blocking threads.
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
 use futures::stream;
 use http::HeaderMap;
 use http::header::{self, HeaderValue};
 
 use super::browse::Browse;
 use super::kv::selector_of;
-use crate::api::context::Api;
+use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
-use crate::api::request::call::Call;
 use crate::api::request::cursor::Cursor;
 use crate::api::request::freshness;
-use crate::api::request::query::Query;
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::{Failure, HttpError};
 use crate::node::{Consistency, ReadError};
 use crate::service::{Caller, Freshness, Permit, ResponseBudget};
 use crate::state::{self, Page, RangeRead, StateView};
@@ -27,7 +20,7 @@ use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
 use crate::types::{KeyRange, Revision, Selector};
 use crate::wire::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
-use crate::wire::{AnyListing, Invalid, Listing, Problem, Record};
+use crate::wire::{AnyListing, Listing, Record};
 
 pub(in crate::api) const PARAMETERS: &[&str] = &[
     "prefix",
@@ -173,38 +166,25 @@ impl Plan {
 /// With `delimiter`, returns one level of the key tree: the keys directly under the prefix, and the prefixes of the
 /// deeper ones. With `contains`, returns the keys that contain a text. Neither response has a `count`.
 #[utoipa::path(get, path = "/v1/kv", tag = "keys", params(
-    ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
-    ("start" = Option<String>, Query, description = "the inclusive lower bound"),
-    ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
-    ("limit" = Option<u64>, Query,
-        description = "maximum records per page, 1 to 10,000; 1,000 by default. A page of large records may have fewer"),
+    RangePrefix, RangeStart, RangeEnd,
+    ("limit" = Option<u64>, Query, description = "maximum records per page, 1 to 10,000; 1,000 by default. A page of \
+        large records may have fewer"),
     ("cursor" = Option<String>, Query,
         description = "next_cursor of the previous page; keeps range, order, keys_only and revision"),
     ("delimiter" = Option<String>, Query,
         description = "1 to 16 bytes, usually a slash: keys that have it after the prefix are grouped into `prefixes`"),
     ("after" = Option<String>, Query,
         description = "with delimiter, instead of cursor: start after this key or prefix, in the requested order"),
-    ("contains" = Option<String>, Query, description = "only keys that contain these 1 to 256 bytes, ignoring case. \
-        A request examines about 50,000 keys, so a page can be empty although there is a next one"),
-    ("keys_only" = Option<bool>, Query, description = "leave the values out"),
+    ("contains" = Option<String>, Query, description = "only keys that contain these 1 to 256 bytes, ignoring case. A \
+        request examines about 50,000 keys, so a page can be empty although there is a next one"),
+    KeysOnly,
     ("count_only" = Option<bool>, Query, description = "only count"),
     ("order" = Option<String>, Query, description = "asc (default) or desc"),
-    ("consistency" = Option<String>, Query, description = "linearizable (default), bounded or stale"),
-    ("max_staleness" = Option<String>, Query, description = "with consistency=bounded: a duration such as 2s"),
-    ("min_revision" = Option<u64>, Query, description = "wait until this revision is applied"),
-    ("revision" = Option<u64>, Query, description = "read the store as it was at this revision"),
-    ("Prefer" = Option<String>, Header, description = "local: respond with 503 instead of contacting the leader"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    ReadConsistency, MaxStaleness, MinRevision, AtRevision, PreferLocal, Timeout,
 ), responses(
-    (status = 200,
-        description = "a page, or all records, one per line",
+    InvalidRange, RevisionCompacted, TooManyRequests, UnavailableOrStale,
+    (status = 200, description = "a page, or all records, one per line",
         content((AnyListing = "application/json"), (Record = "application/x-ndjson"))),
-    (status = 400, description = "bad_request, invalid_range",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready, stale_beyond_bound",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_keys(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let streamed = wants_stream(call.headers());

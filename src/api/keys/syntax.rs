@@ -1,14 +1,8 @@
 //! `POST /v1/syntax/yaml`: the syntax check of the console's editor.
 
-use axum::body::Body;
-use axum::response::Response;
-
-use crate::api::context::Api;
-use crate::api::request::call::Call;
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::Failure;
+use crate::api::prelude::*;
 use crate::codec::yaml_syntax::{self, YamlError};
-use crate::wire::{Invalid, Problem, RawBytes, SyntaxErrorInfo, SyntaxReply};
+use crate::wire::{RawBytes, SyntaxErrorInfo, SyntaxReply};
 
 /// The console's `syntax.js` has the same limit.
 const TEXT_BYTES_MAX: usize = 512 * 1024;
@@ -21,10 +15,9 @@ const MEMORY_BYTES_MAX: usize = 32 << 20;
 #[utoipa::path(post, path = "/v1/syntax/yaml", tag = "keys",
     request_body(content = RawBytes, content_type = "application/yaml", description = "UTF-8, at most 512 KiB"),
     responses(
+    TooManyRequests,
     (status = 200, description = "the result, also for invalid YAML", body = SyntaxReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 413, description = "the body is too large", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
+    (status = 413, description = "the body is too large"),
 ))]
 pub(in crate::api) async fn check_yaml(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     call.query(&[])?;

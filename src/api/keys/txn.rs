@@ -1,19 +1,12 @@
 //! `POST /v1/txn`. A transaction is validated completely before it is proposed.
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
-use http::StatusCode;
-
 use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, DURABILITY, json_bytes};
-use crate::api::response::problem::{BodyErrorResponses, Failure, HttpError};
+use crate::api::prelude::*;
+use crate::api::request::call::{DURABILITY, json_bytes};
 use crate::service::TXN_BODY_BYTES_MAX;
 use crate::service::{OverloadReason, ServiceError};
 use crate::state::{OpReply, Txn};
-use crate::wire::{Invalid, Problem, TxnReply, TxnRequest};
+use crate::wire::{TxnReply, TxnRequest};
 
 /// A body up to this size is parsed on the serving thread. A larger one would delay other requests for too long.
 const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
@@ -23,29 +16,15 @@ const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
 /// All comparisons are evaluated at one point in the order of writes. Then the operations of one branch run in order,
 /// atomically, under one revision. All ranges together may visit 100,000 keys, including keys counted beyond a limit.
 #[utoipa::path(post, path = "/v1/txn", tag = "keys", params(
-    ("durability" = Option<String>, Query,
-        description = "quorum (default), or offsite: respond only once the write is archived off-site"),
-    ("Idempotency-Key" = Option<String>, Header, description = "idempotency key: a retry with the same key is not \
-        applied again"),
-    ("Prefer" = Option<String>, Header, description = "redirect: respond with 307 to the leader instead of \
-        forwarding"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Durability, IdempotencyKey, PreferRedirect, Timeout,
 ), request_body(content = TxnRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, RedirectToLeader, IdempotencyMismatch, UnknownOrNotOffsite,
     (status = 200, description = "applied; `succeeded` says which branch ran", body = TxnReply),
-    (status = 307, description = "the leader's URL, if `Prefer: redirect` asked for it"),
-    (status = 400, description = "bad_request, invalid_key, invalid_range",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "key_not_found: keep_value or keep_lease on a key that does not exist",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: off-site durability is unavailable",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted: a get reads a compacted revision",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 422, description = "idempotency_mismatch", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 400, description = "bad_request, invalid_key, invalid_range"),
+    (status = 404, description = "key_not_found: keep_value or keep_lease on a key that does not exist"),
+    (status = 409, description = "conflict: off-site durability is unavailable"),
+    (status = 410, description = "revision_compacted: a get reads a compacted revision"),
+    (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space"),
 ))]
 pub(in crate::api) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     note_durability(call, &[DURABILITY])?;

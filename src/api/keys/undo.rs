@@ -3,21 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use axum::response::Response;
-use bytes::Bytes;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::call::{Call, json};
+use crate::api::prelude::*;
 use crate::api::request::cursor;
-use crate::api::request::query::Query;
-use crate::api::response::counted::counted_json;
-use crate::api::response::problem::Failure;
 use crate::service::{UndoRequest, UndoResult, UndoTarget};
 use crate::state::{LiveLeases, UndoAction, UndoMode, UndoOptions, UndoPageKind};
 use crate::types::limits::{JSON_INTEGER_MAX, TTL_SECONDS_MAX};
 use crate::types::{Key, KeyRange, Revision, WallTime};
-use crate::wire::{Invalid, Problem, UndoItem, UndoReply};
+use crate::wire::{UndoItem, UndoReply};
 
 /// The first three are allowed only in a preview.
 const PARAMETERS: &[&str] = &[
@@ -175,10 +167,13 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
     ("prefix" = Option<String>, Query, description = "the keys to put back; empty for all"),
     ("key" = Option<String>, Query, description = "one key, instead of a prefix"),
     ("to_revision" = Option<u64>, Query, description = "the revision to go back to"),
-    ("to_unix_ms" = Option<u64>, Query, description = "go back to the last revision known to have existed at this time"),
+    ("to_unix_ms" = Option<u64>, Query,
+        description = "go back to the last revision known to have existed at this time"),
     ("preview_revision" = Option<u64>, Query, description = "the revision to compare with; the newest by default"),
-    ("mode" = Option<String>, Query, description = "rewind (default): all later changes; revert: one change; undelete: only deletes"),
-    ("through_revision" = Option<u64>, Query, description = "the change's last revision; required for revert, optional for undelete"),
+    ("mode" = Option<String>, Query,
+        description = "rewind (default): all later changes; revert: one change; undelete: only deletes"),
+    ("through_revision" = Option<u64>, Query,
+        description = "the change's last revision; required for revert, optional for undelete"),
     ("live_leases" = Option<String>, Query,
         description = "skip their keys (default); reattach: skip, but put back their former keys; write (rewind only)"),
     ("all_or_nothing" = Option<bool>, Query, description = "plan one transaction of up to 10,000 keys"),
@@ -186,13 +181,10 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
     ("summary" = Option<bool>, Query, description = "count many more keys per page, and list only 20 of each action"),
     ("limit" = Option<u64>, Query, description = "without summary: keys per page, 1 to 1,000 (default)"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    InvalidKey, RevisionCompacted, TooManyRequests, Unavailable,
     (status = 200, description = "a page of the preview", body = UndoReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn preview_undo(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
@@ -216,19 +208,15 @@ pub(in crate::api) async fn preview_undo(api: &Api, call: &mut Call) -> Result<R
     ("mode" = Option<String>, Query, description = "as in the preview"),
     ("through_revision" = Option<u64>, Query, description = "as in the preview"),
     ("live_leases" = Option<String>, Query, description = "as in the preview"),
-    ("all_or_nothing" = Option<bool>, Query, description = "write nothing and return 409 if a key conflicts, or if one transaction is too small"),
+    ("all_or_nothing" = Option<bool>, Query,
+        description = "write nothing and return 409 if a key conflicts, or if one transaction is too small"),
     ("lease_ttl" = Option<String>, Query, description = "as in the preview"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous batch"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
+    InvalidKey, RevisionCompacted, TooManyRequests, Unavailable, UnknownOrNotOffsite, QuotaExceeded,
     (status = 200, description = "the batch is committed", body = UndoReply),
-    (status = 400, description = "bad_request, invalid_key", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict", body = Problem, content_type = "application/problem+json"),
-    (status = 410, description = "revision_compacted", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown, not_offsite", body = Problem, content_type = "application/problem+json"),
-    (status = 507, description = "quota_exceeded", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict"),
 ))]
 pub(in crate::api) async fn run_undo(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     call.reject_idempotency_key()?;

@@ -4,22 +4,17 @@
 
 use std::time::Duration;
 
-use axum::response::Response;
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::cursor;
-use crate::api::request::query::{Query, shown};
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::Failure;
+use crate::api::request::query::shown;
 use crate::clock;
 use crate::node::ReadError;
 use crate::service::Freshness;
 use crate::state::{StateView, UsageRead, UsageSum, UsageSums};
 use crate::types::{KeyRange, Revision, WallTime};
-use crate::wire::{Invalid, Problem, UsageGroup, UsagePage, UsageTotal};
+use crate::wire::{UsageGroup, UsagePage, UsageTotal};
 
 const CURSOR_MAGIC: [u8; 4] = *b"qusg";
 const DELIMITER_BYTES_MAX: usize = 16;
@@ -63,12 +58,8 @@ enum Source {
     ("rows" = Option<u64>, Query, description = "about how many rows a page reads, 1 to 50,000 (default)"),
     ("cursor" = Option<String>, Query, description = "next_cursor of the previous page; repeat the other parameters"),
 ), responses(
+    InvalidRange, TooManyRequests, Unavailable,
     (status = 200, description = "the sums of one page", body = UsagePage),
-    (status = 400, description = "bad_request, invalid_range", body = Problem, content_type = "application/problem+json"),
-    (status = 403, description = "permission_denied", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn get_usage(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(&["prefix", "by", "window", "delimiter", "depth", "rows", "cursor"])?;

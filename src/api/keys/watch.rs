@@ -6,26 +6,20 @@ mod encode;
 
 use std::time::Duration;
 
-use axum::body::Body;
-use axum::response::Response;
-use bytes::Bytes;
 use futures::{FutureExt, stream};
 use http::HeaderMap;
 use http::header::{self, HeaderName, HeaderValue};
 
 use self::encode::JsonFormat;
-use crate::api::context::Api;
+use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
-use crate::api::request::call::Call;
-use crate::api::request::query::Query;
-use crate::api::response::problem::Failure;
 use crate::clock;
 use crate::node::{ChangeBatch, ReadError};
 use crate::service::{Watch, WatchStatus, WatchUpdate, Watcher};
 use crate::state::Permission;
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{self, KeyRange, Revision};
-use crate::wire::{Invalid, Problem, Selector, WatchMessage};
+use crate::wire::{Selector, WatchMessage};
 
 const PARAMETERS: &[&str] =
     &["key", "prefix", "start", "end", "from_revision", "prev", "keys_only", "type", "progress"];
@@ -56,25 +50,20 @@ const RECONNECT_MS: u64 = 1_000;
 /// to which all changes were delivered.
 #[utoipa::path(get, path = "/v1/watch", tag = "keys", params(
     ("key" = Option<String>, Query, description = "one key; without key, prefix, start and end, every key"),
-    ("prefix" = Option<String>, Query, description = "every key with this prefix; a plus is `%2B`, `+` a space"),
-    ("start" = Option<String>, Query, description = "the inclusive lower bound"),
-    ("end" = Option<String>, Query, description = "the exclusive upper bound; empty for none"),
+    RangePrefix, RangeStart, RangeEnd,
     ("from_revision" = Option<u64>, Query, description = "the first revision to deliver"),
     ("prev" = Option<bool>, Query, description = "add the previous record to each event, or `prev_missing`"),
     ("keys_only" = Option<bool>, Query, description = "leave the values out; not with prev"),
     ("type" = Option<String>, Query, description = "put or delete: only these"),
-    ("progress" = Option<String>, Query, description = "interval of progress notifications; 100ms to 1m, 10s by \
-        default"),
+    ("progress" = Option<String>, Query,
+        description = "interval of progress notifications; 100ms to 1m, 10s by default"),
     ("Last-Event-ID" = Option<u64>, Header, description = "resume after this revision; sent by `EventSource`"),
     ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait for the watch to start; at most 60s"),
 ), responses(
+    TooManyRequests, Unavailable,
     (status = 200, description = "messages, until the client or the node ends it",
         content((WatchMessage = "text/event-stream"), (WatchMessage = "application/x-ndjson"))),
-    (status = 400, description = "bad_request, invalid_key, invalid_range",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "no_leader, no_quorum, not_ready",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 400, description = "bad_request, invalid_key, invalid_range"),
 ))]
 pub(in crate::api) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;

@@ -2,19 +2,11 @@
 //!
 //! `GET /v1/status` never waits for a disk or another node. `GET /v1/cluster` waits for other nodes only briefly.
 
-use axum::body::Body;
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::body;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::{BodyErrorResponses, Failure};
+use crate::api::prelude::*;
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{
-    AnyTransferReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, Problem, StatusReply,
-    TransferPreview,
+    AnyTransferReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, StatusReply, TransferPreview,
 };
 
 /// An example body, for error messages.
@@ -23,7 +15,6 @@ const LEADER_EXAMPLE: &str = "{\"to\": 2}";
 /// Get the status of this node
 #[utoipa::path(get, path = "/v1/status", tag = "cluster", responses(
     (status = 200, description = "this node's view of itself", body = StatusReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) fn get_status(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -35,9 +26,7 @@ pub(in crate::api) fn get_status(api: &Api, call: &Call) -> Result<Response, Fai
 /// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
     (status = 200, description = "the members and their status", body = ClusterReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting"),
 ))]
 pub(in crate::api) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -53,16 +42,13 @@ pub(in crate::api) async fn get_cluster(api: &Api, call: &Call) -> Result<Respon
 /// `moved` false.
 #[utoipa::path(post, path = "/v1/cluster/leader", tag = "cluster", params(
     ("dry_run" = Option<bool>, Query, description = "only check the target, and report what would happen"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), request_body(content = LeaderRequest), responses(
-    BodyErrorResponses,
+    BodyErrors, MemberNotFound,
     (status = 200, description = "the member is the leader; with dry_run, what would happen", body = AnyTransferReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 404, description = "member_not_found", body = Problem, content_type = "application/problem+json"),
     (status = 409, description = "conflict: the member is a learner, is unreachable or lags too much, or another \
-        member was elected; membership_busy: another transfer is in progress", body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown: the transfer began, but no leader is known yet",
-        body = Problem, content_type = "application/problem+json"),
+        member was elected; membership_busy: another transfer is in progress"),
+    (status = 504, description = "outcome_unknown: the transfer began, but no leader is known yet"),
 ))]
 pub(in crate::api) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let is_dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
@@ -84,15 +70,11 @@ pub(in crate::api) async fn post_leader(api: &Api, call: &mut Call, body: Body) 
 /// The format level determines what members write, so that two versions can run in one cluster. It can be raised once
 /// all members support the next level. The leader does so after a day; this request does so at once. After that, no
 /// member can be downgraded to a version without this level. Asking for a level that is already reached succeeds.
-#[utoipa::path(post, path = "/v1/cluster/level", tag = "cluster", params(
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
-), request_body(content = LevelRequest), responses(
-    BodyErrorResponses,
+#[utoipa::path(post, path = "/v1/cluster/level", tag = "cluster", params(Timeout), request_body(content = LevelRequest),
+    responses(
+    BodyErrors, OutcomeUnknown,
     (status = 200, description = "the cluster is at this level", body = LevelReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 409, description = "conflict: a member does not support the level, or does not respond",
-        body = Problem, content_type = "application/problem+json"),
-    (status = 504, description = "outcome_unknown", body = Problem, content_type = "application/problem+json"),
+    (status = 409, description = "conflict: a member does not support the level, or does not respond"),
 ))]
 pub(in crate::api) async fn post_level(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 12}").await?;

@@ -1,22 +1,16 @@
 //! `GET /v1/cluster/events`: recent elections, membership changes and alarms.
 
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::Failure;
+use crate::api::prelude::*;
 use crate::node::ClusterEvent;
-use crate::wire::{ClusterEventInfo, ClusterEventsReply, Problem};
+use crate::wire::{ClusterEventInfo, ClusterEventsReply};
 
 /// List recent elections, membership changes and alarms
 ///
 /// Returns the last 200 events of alarms and the last 200 others. The members keep them in memory and copy them from
 /// each other, so they are lost if all members are down at once. The request needs no leader.
 #[utoipa::path(get, path = "/v1/cluster/events", tag = "cluster", responses(
+    NotReady,
     (status = 200, description = "the events, newest first", body = ClusterEventsReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) async fn list_events(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;

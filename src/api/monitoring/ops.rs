@@ -5,22 +5,18 @@
 
 use std::io::{self, Read as _};
 
-use axum::body::Body;
-use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::{Stream, StreamExt, stream};
 use http::Method;
 use http::header::{self, HeaderName, HeaderValue};
 
-use crate::api::context::Api;
+use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
-use crate::api::request::call::Call;
-use crate::api::response::problem::{Failure, HttpError};
 use crate::host;
 use crate::service::{Request, SnapshotExport, SnapshotOptions, TIMEOUT_MAX};
 use crate::telemetry;
-use crate::wire::{Problem, RawBytes};
+use crate::wire::RawBytes;
 
 const SNAPSHOT_REVISION: HeaderName = HeaderName::from_static("quorate-snapshot-revision");
 const MAY_BE_STALE: HeaderName = HeaderName::from_static("quorate-snapshot-may-be-stale");
@@ -41,28 +37,26 @@ fn text(content_type: HeaderValue, body: impl Into<Body>) -> Response {
 /// Check liveness
 #[utoipa::path(get, path = "/healthz", tag = "operations", responses(
     (status = 200, description = "the process is running", body = String, content_type = "text/plain"),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
 ))]
-pub(in crate::api) fn get_healthz(call: &Call) -> Result<Response, Failure> {
-    call.query(&[])?;
-    Ok(text(TEXT, "ok\n"))
+pub(in crate::api) async fn get_healthz(api: &Api, call: &Call) -> Result<Response, Failure> {
+    api.service().monitoring.ping_raft_thread().await;
+    alive(call)
 }
 
-/// As [`get_healthz`], once the node is open. The check then also requires Raft's thread to respond.
-pub(in crate::api) async fn get_node_healthz(api: &Api, call: &Call) -> Result<Response, Failure> {
-    api.service().monitoring.ping_raft_thread().await;
-    get_healthz(call)
+/// The response of [`get_healthz`]. A node that has not started sends it without asking Raft's thread.
+pub(super) fn alive(call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    Ok(text(TEXT, "ok\n"))
 }
 
 /// Check readiness for linearizable reads
 #[utoipa::path(get, path = "/readyz", tag = "operations", params(
     ("redundant" = Option<bool>, Query, description = "also require that the cluster has a quorum without this node"),
-    ("Quorate-Timeout" = Option<String>, Header, description = "how long to wait, such as 5s; at most 60s"),
+    Timeout,
 ), responses(
-    (status = 200, description = "the node can serve linearizable requests", body = String, content_type = "text/plain"),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready, with the reason",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 200, description = "the node can serve linearizable requests", body = String,
+        content_type = "text/plain"),
+    (status = 503, description = "not_ready, with the reason"),
 ))]
 pub(in crate::api) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let needs_redundancy = call.query(&["redundant"])?.flag("redundant")?.unwrap_or(false);
@@ -80,7 +74,6 @@ pub(in crate::api) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Res
 #[utoipa::path(get, path = "/metrics", tag = "operations", responses(
     (status = 200, description = "all series",
         content((String = "application/openmetrics-text"), (String = "text/plain"))),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
 ))]
 pub(in crate::api) fn get_metrics(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
@@ -119,14 +112,14 @@ fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
 /// `Repr-Digest` is the SHA-256 of the file (RFC 9530). `Quorate-Snapshot-Revision` is its revision.
 /// `Quorate-Snapshot-May-Be-Stale` is `true` if no quorum confirmed that the node has all acknowledged writes.
 #[utoipa::path(get, path = "/v1/snapshot", tag = "operations", params(
-    ("require_current" = Option<bool>, Query, description = "fail with 503 instead of sending a snapshot that may be stale"),
+    ("require_current" = Option<bool>, Query,
+        description = "fail with 503 instead of sending a snapshot that may be stale"),
     ("Quorate-Timeout" = Option<String>, Header,
         description = "how long to wait for the file to be made, at most 60s; an hour without this header"),
 ), responses(
+    TooManyRequests,
     (status = 200, description = "the snapshot file", body = RawBytes, content_type = "application/octet-stream"),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 429, description = "too_many_requests", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready, no_leader, no_quorum", body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready, no_leader, no_quorum"),
 ))]
 pub(in crate::api) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let must_be_current = call.query(&["require_current"])?.flag("require_current")?.unwrap_or(false);

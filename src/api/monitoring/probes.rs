@@ -5,8 +5,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use axum::body::Body;
-use axum::response::Response;
 use http::request::Parts;
 use http::{Method, header};
 use tokio::runtime::Handle;
@@ -15,11 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::ops;
-use crate::api::context::Api;
-use crate::api::request::call::Call;
+use crate::api::prelude::*;
 use crate::api::request::guard;
 use crate::api::request::origin::AllowedOrigins;
-use crate::api::response::problem::{Failure, HttpError};
 use crate::api::response::raw_response;
 use crate::api::routes::Route;
 use crate::node::ReadError;
@@ -103,7 +99,7 @@ impl ProbeFrontEnd {
         let mut call = Call::new(head);
         // Opening the data may keep the node's runtime busy for long.
         if route == Route::Healthz && node.is_none_or(|node| !node.started.is_cancelled()) {
-            return ops::get_healthz(&call);
+            return ops::alive(&call);
         }
         let not_ready = |reason: &str| Failure::from(ReadError::NotReady(reason.to_owned()));
         let node = node.ok_or_else(|| not_ready("it is starting"))?;
@@ -116,7 +112,7 @@ impl ProbeFrontEnd {
             match route {
                 Route::Readyz => ops::get_readyz(&api, &mut call).await,
                 Route::Metrics => ops::get_public_metrics(&api, &call),
-                _ => ops::get_node_healthz(&api, &call).await,
+                _ => ops::get_healthz(&api, &call).await,
             }
         });
         AbortOnDropHandle::new(task).await.unwrap_or_else(|error| Err(HttpError::Internal(error.to_string()).into()))

@@ -2,13 +2,8 @@
 
 use std::time::Duration;
 
-use axum::response::Response;
-use http::StatusCode;
-
-use crate::api::context::Api;
-use crate::api::request::call::{Call, json};
-use crate::api::response::problem::Failure;
-use crate::wire::{Problem, SeriesReply};
+use crate::api::prelude::*;
+use crate::wire::SeriesReply;
 
 /// How long nodes keep their samples.
 const WINDOW_MAX: Duration = Duration::from_hours(1);
@@ -22,9 +17,7 @@ const WINDOW_MAX: Duration = Duration::from_hours(1);
     ("window" = Option<String>, Query, description = "the time to cover, such as 5m; at most 1h, which is the default"),
 ), responses(
     (status = 200, description = "the series of each member, and the links between them", body = SeriesReply),
-    (status = 400, description = "bad_request", body = Problem, content_type = "application/problem+json"),
-    (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting",
-        body = Problem, content_type = "application/problem+json"),
+    (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting"),
 ))]
 pub(in crate::api) async fn get_series(api: &Api, call: &Call) -> Result<Response, Failure> {
     let window = call.query(&["window"])?.duration("window", WINDOW_MAX)?.unwrap_or(WINDOW_MAX);

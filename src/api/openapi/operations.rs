@@ -40,24 +40,26 @@ pub(super) fn describe(path: &str, method: &str, operation: &mut Value) {
         operation["security"] = json!([]);
     }
     let Some(responses) = operation["responses"].as_object_mut() else { return };
-    if !is_probe {
-        responses.entry("401").or_insert_with(|| problem(method, "unauthenticated"));
-        responses.entry("403").or_insert_with(|| problem(method, "permission_denied"));
+    let is_head = method == "head";
+    for (status, description, is_possible) in [
+        ("400", "bad_request", !is_head),
+        ("401", "unauthenticated", !is_probe),
+        ("403", "permission_denied", !is_probe),
+        ("default", "any other error", true),
+    ] {
+        if is_possible {
+            responses.entry(status).or_insert_with(|| json!({ "description": description }));
+        }
     }
-    responses.insert("default".to_owned(), problem(method, "any other error"));
     for (status, response) in responses {
+        if !is_head && !status.starts_with(['2', '3']) {
+            response["content"]["application/problem+json"]["schema"] =
+                json!({ "$ref": "#/components/schemas/Problem" });
+        }
         for &name in headers_of(path, method, status) {
             response["headers"][name] = json!({ "$ref": format!("#/components/headers/{name}") });
         }
     }
-}
-
-fn problem(method: &str, description: &str) -> Value {
-    let mut response = json!({ "description": description });
-    if method != "head" {
-        response["content"]["application/problem+json"]["schema"] = json!({ "$ref": "#/components/schemas/Problem" });
-    }
-    response
 }
 
 fn headers_of(path: &str, method: &str, status: &str) -> &'static [&'static str] {

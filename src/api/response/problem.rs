@@ -3,12 +3,9 @@
 //! Only [`Failure::class`] assigns statuses and codes, and the compiler checks that it is exhaustive. `outcome` is
 //! `unknown` only if a write may have been applied.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use http::{Method, StatusCode};
-use utoipa::IntoResponses;
-use utoipa::openapi::{ContentBuilder, Ref, RefOr, Response, ResponseBuilder};
 
 use crate::api::request::query::shown;
 use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
@@ -97,26 +94,6 @@ pub(crate) enum HttpError {
     Internal(String),
     #[error("this node failed while processing the write; it may or may not have been applied: {0}")]
     InternalInWrite(String),
-}
-
-/// The error responses that every request with a body can get, for the OpenAPI document.
-pub(in crate::api) struct BodyErrorResponses;
-
-impl IntoResponses for BodyErrorResponses {
-    fn responses() -> BTreeMap<String, RefOr<Response>> {
-        let errors = [
-            ("408", "bad_request: the body arrived too slowly"),
-            ("413", "value_too_large"),
-            ("429", "too_many_requests"),
-            ("503", "no_leader, no_quorum, not_ready"),
-        ];
-        let schema = Ref::from_schema_name("Problem");
-        let content = ContentBuilder::new().schema(Some(schema)).build();
-        let answer = |description: &str| {
-            ResponseBuilder::new().description(description).content("application/problem+json", content.clone()).build()
-        };
-        errors.map(|(status, description)| (status.to_owned(), answer(description).into())).into()
-    }
 }
 
 /// How a failure is reported to the client.

@@ -3,19 +3,13 @@
 //! They differ from a plain read at a revision in two ways. The value written at a compacted revision is
 //! returned as long as the store still has it. With `dataref=data`, the response is the `data` of the event.
 
-use axum::response::Response;
-use bytes::Bytes;
-
-use crate::api::context::Api;
-use crate::api::request::call::Call;
-use crate::api::request::query::{Query, shown};
-use crate::api::response::counted::{encode, scanned_json};
-use crate::api::response::problem::Failure;
+use crate::api::prelude::*;
+use crate::api::request::query::shown;
 use crate::node::ReadError;
 use crate::service::{Freshness, ServiceError};
 use crate::state::{self, KeySpan};
 use crate::types::Key;
-use crate::wire::{Invalid, Record, WatchEvent};
+use crate::wire::{Record, WatchEvent};
 
 /// What a `dataref` URL asks for.
 pub(super) enum Dataref {

@@ -5,7 +5,6 @@
 //! over all endpoints.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use backon::BackoffBuilder;
@@ -55,7 +54,6 @@ pub(super) const FOREIGN_RESPONSE: &str = "the response is not from Quorate";
 /// The server-side timeout, in whole milliseconds with the unit: `1500ms`.
 const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("quorate-timeout");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-const PREFER: HeaderName = HeaderName::from_static("prefer");
 pub(super) const REVISION_HEADER: HeaderName = HeaderName::from_static("quorate-revision");
 const STALENESS_HEADER: HeaderName = HeaderName::from_static("quorate-staleness-ms");
 
@@ -111,7 +109,7 @@ enum AttemptError {
     CertificateRejected(&'static str),
     /// The request may have been sent, but no complete response arrived.
     Lost(String),
-    /// A problem document, and its `Retry-After`.
+    /// A problem document and its `Retry-After`.
     Problem(Box<Problem>, Option<Duration>),
     /// A response that is not from a Quorate node, but for example from a proxy.
     Foreign(StatusCode, String),
@@ -266,20 +264,13 @@ impl Client {
     }
 
     async fn attempts(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
-        if call.takes_idempotency_key && self.inner.retry_writes.load(Ordering::Relaxed) {
+        if call.takes_idempotency_key && self.inner.retry_writes {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
             let name = HeaderValue::try_from(name).map_err(|error| Error::Usage(error.to_string()))?;
-            let with_key = Call { effect: Effect::Once, ..call.clone() };
-            // `keep-level` stops the idempotency key from raising the cluster's format level, which would prevent a
-            // downgrade.
-            let with_key =
-                with_key.header(IDEMPOTENCY_KEY, name).header(PREFER, HeaderValue::from_static("keep-level"));
+            let with_key = Call { effect: Effect::Once, ..call.clone() }.header(IDEMPOTENCY_KEY, name);
             match self.retry_loop(&with_key, collect).await {
                 // Nothing was applied, or the error would be `OutcomeUnknown`. It is safe to retry without the
                 // idempotency key.
-                Err(Error::Refused(problem)) if problem.reason == Some(Reason::FormatLevelTooLow) => {
-                    self.inner.retry_writes.store(false, Ordering::Relaxed);
-                }
                 Err(Error::Refused(problem)) if problem.reason == Some(Reason::StoredResponseTooLarge) => {}
                 done => return done.map_err(|error| self.explain_empty_secret(call, error)),
             }
@@ -336,12 +327,8 @@ impl Client {
             let pause = match retry_delay(call.effect, endpoint, &failure, attempts) {
                 Ok(pause) => pause,
                 Err(Error::Refused(problem)) if unknown.is_some() && !is_final_outcome(&problem) => {
-                    // A lagging node may not support idempotency keys yet, while another node does.
-                    if problem.reason != Some(Reason::FormatLevelTooLow) {
-                        let (why, problem) = unknown.unwrap_or_default();
-                        return Err(Error::OutcomeUnknown { why, problem });
-                    }
-                    Duration::ZERO
+                    let (why, problem) = unknown.unwrap_or_default();
+                    return Err(Error::OutcomeUnknown { why, problem });
                 }
                 Err(error) => return Err(error),
             };
@@ -508,19 +495,12 @@ fn retry_delay(effect: Effect, endpoint: &str, failure: &AttemptError, attempts:
 
 /// The refusal for a client that could not authenticate in the TLS handshake, where no problem document can be sent.
 fn unauthenticated(detail: String) -> Error {
-    let code = Code::Unauthenticated;
-    Error::Refused(Box::new(Problem {
-        kind: format!("urn:quorate:problem:{code}"),
-        title: code.title().to_owned(),
-        status: StatusCode::UNAUTHORIZED.as_u16(),
+    Error::Refused(Box::new(Problem::new(
+        StatusCode::UNAUTHORIZED.as_u16(),
+        Code::Unauthenticated,
         detail,
-        code,
-        retryable: false,
-        outcome: OutcomeKind::NotApplied,
-        request_id: String::new(),
-        leader: None,
-        reason: None,
-    }))
+        String::new(),
+    )))
 }
 
 fn unavailable(endpoint: &str, failure: &AttemptError, attempts: u32) -> Error {

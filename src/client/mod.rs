@@ -31,7 +31,6 @@ mod watch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub use backups::BackupChangeOptions;
@@ -112,7 +111,7 @@ struct ClientState {
     timeout: Duration,
     attempts_max: u32,
     /// Whether writes get idempotency keys, which makes them safe to retry.
-    retry_writes: AtomicBool,
+    retry_writes: bool,
     credentials: Option<Credentials>,
 }
 
@@ -202,7 +201,7 @@ impl Builder {
     }
 
     /// Sends writes of keys, transactions and leases with an idempotency key, and retries them if their outcome is
-    /// unknown. Has no effect if the cluster does not support idempotency keys yet.
+    /// unknown.
     #[must_use]
     pub fn retry_writes(mut self, repeats: bool) -> Self {
         self.retry_writes = repeats;
@@ -258,7 +257,7 @@ impl Builder {
                 endpoints,
                 timeout,
                 attempts_max,
-                retry_writes: retry_writes.into(),
+                retry_writes,
                 credentials,
             }),
         })

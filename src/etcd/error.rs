@@ -10,7 +10,7 @@ use std::sync::Arc;
 use http::StatusCode;
 use tonic::Code;
 
-use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError};
+use crate::node::{MemberError, ReadError, TransferError, WriteError};
 use crate::service::{OverloadReason, ServiceError};
 use crate::state::{Denial, MirrorRejection, Rejection};
 
@@ -119,7 +119,8 @@ fn of_service(error: &ServiceError) -> Error {
         }
         ServiceError::Busy(_) => Error::TOO_MANY_REQUESTS,
         ServiceError::DeadlinePassed => Error::TIMEOUT,
-        ServiceError::Internal(_) => own(Code::Internal, error),
+        // No method of etcd's API changes a backup target.
+        ServiceError::Internal(_) | ServiceError::Backup(_) => own(Code::Internal, error),
         // Not INVALID_TOKEN: the client would authenticate again, and never show this text.
         ServiceError::SetupSecretRequired | ServiceError::Untrusted(_) => own(Code::PermissionDenied, error),
         ServiceError::AuthRequired => own(Code::Unavailable, error),
@@ -127,7 +128,7 @@ fn of_service(error: &ServiceError) -> Error {
         ServiceError::Jwt(_) => Error::INVALID_TOKEN,
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),
-        ServiceError::Backup(error) => of_backup(error),
+
         ServiceError::Denied(denial) => of_denial(denial),
         ServiceError::Write(error) => of_write(error),
         ServiceError::Read(error) => of_read(error),
@@ -228,18 +229,6 @@ fn of_member(error: &MemberError) -> Error {
     }
 }
 
-fn of_backup(error: &BackupError) -> Error {
-    match error {
-        BackupError::Write(error) => of_write(error),
-        BackupError::NotReady(_) => own(Code::Unavailable, error),
-        BackupError::Unknown { .. } => own(Code::NotFound, error),
-        BackupError::Invalid(_) => own(Code::InvalidArgument, error),
-        BackupError::Nobody { .. } | BackupError::Conflict(_) | BackupError::Unusable(_) => {
-            own(Code::FailedPrecondition, error)
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,9 +237,8 @@ mod tests {
     #[test]
     fn a_change_that_may_have_been_applied_is_never_reported_as_rejected() {
         let unknown = || WriteError::OutcomeUnknown("the leader changed".into());
-        let failures: [ServiceError; 4] = [
+        let failures: [ServiceError; 3] = [
             unknown().into(),
-            BackupError::Write(unknown()).into(),
             MemberError::Unknown(String::new()).into(),
             TransferError::Unknown(String::new()).into(),
         ];

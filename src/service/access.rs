@@ -27,7 +27,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use self::extension::SessionExtender;
 use super::context::Context;
 use super::jwt::{JwtCheck, JwtRejection};
-use super::limits::queue_deadline;
+use super::overload::queue_deadline;
 use super::{Caller, Credentials, EtcdConfig, EventThrottle, Freshness, JwtKeys, OverloadReason, ServiceError};
 use crate::clock::{self, Instant};
 use crate::host;

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use super::ApiConfig;
-use super::limits::queue_deadline;
 use super::overload::Limiter;
+use super::overload::queue_deadline;
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
 use super::write_limit::WriteLimiter;

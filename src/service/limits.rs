@@ -1,7 +1,6 @@
 //! The limits that follow from the settings and from a request's deadline.
 
 use super::EtcdConfig;
-use crate::clock::{self, Instant};
 use crate::types::limits::{
     ETCD_REQUEST_BYTES_DEFAULT, ETCD_TXN_OPERATIONS_DEFAULT, REQUEST_BYTES_CEILING, TXN_OPERATIONS_CEILING,
     VALUE_BYTES_MAX,
@@ -26,9 +25,4 @@ impl EtcdConfig {
     pub(crate) fn value_bytes_limit(&self, value_bytes_max: usize) -> usize {
         if value_bytes_max < VALUE_BYTES_MAX { value_bytes_max } else { self.request_bytes_limit() }
     }
-}
-
-/// The end of a wait in a queue. A tenth of the time is left, so that the client learns that nothing was changed.
-pub(super) fn queue_deadline(deadline: Instant) -> Instant {
-    deadline - deadline.saturating_duration_since(clock::now()) / 10
 }

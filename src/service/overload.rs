@@ -1,26 +1,35 @@
 //! The reasons for which a request is rejected under load, the limiters that give them, and their metrics.
 
-use std::fmt;
-
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
+use crate::clock::{self, Instant};
 use crate::net;
 
 /// The limit that a rejected request exceeded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum OverloadReason {
+    #[error("there are too many connections")]
     Connections,
+    #[error("too many requests are in flight")]
     Requests,
+    #[error("request bodies use too much memory")]
     BodyBytes,
+    #[error("unsent responses use too much memory")]
     AnswerBytes,
+    #[error("too many responses are being streamed")]
     Streams,
+    #[error("too many writes are in flight to meet the write latency target")]
     WriteTime,
+    #[error("this member has no memory for another watch or lock waiter; use another member, or raise --memory")]
     Watches,
+    #[error("too many sign-ins are in progress, or too many have failed for this user or address")]
     SignIns,
+    #[error("this client exceeded its rate limit (--client-rate-max)")]
     Rate,
+    #[error("this member has no memory for another lease; share leases among keys, or raise --memory")]
     Leases,
 }
 
@@ -55,26 +64,10 @@ impl OverloadReason {
     }
 }
 
-impl fmt::Display for OverloadReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Connections => "there are too many connections",
-            Self::Requests => "too many requests are in flight",
-            Self::BodyBytes => "request bodies use too much memory",
-            Self::AnswerBytes => "unsent responses use too much memory",
-            Self::Streams => "too many responses are being streamed",
-            Self::WriteTime => "too many writes are in flight to meet the write latency target",
-            Self::Watches => {
-                "this member has no memory for another watch or lock waiter; use another member, or raise --memory"
-            }
-            Self::Leases => "this member has no memory for another lease; share leases among keys, or raise --memory",
-            Self::SignIns => "too many sign-ins are in progress, or too many have failed for this user or address",
-            Self::Rate => "this client exceeded its rate limit (--client-rate-max)",
-        })
-    }
+/// The end of a wait in a queue. A tenth of the time is left, so that the client learns that nothing was changed.
+pub(super) fn queue_deadline(deadline: Instant) -> Instant {
+    deadline - deadline.saturating_duration_since(clock::now()) / 10
 }
-
-impl std::error::Error for OverloadReason {}
 
 /// A share of a limited resource, released on drop.
 pub(crate) type Permit = net::Permit<OverloadReason>;

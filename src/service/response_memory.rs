@@ -278,7 +278,7 @@ impl ResponseBudget {
         let Ok(_waiting) = waiting else { return false };
         let wait = |share| Box::pin(async move { (share, memory.share(share).wait(bytes).await) });
         let first = select_all(memory.shares_for(bytes, is_write).map(wait));
-        let until = deadline - deadline.saturating_duration_since(clock::now()) / 10;
+        let until = super::overload::queue_deadline(deadline);
         let Ok((taken, _, _)) = tokio::time::timeout_at(until, first).await else { return false };
         self.0.state.lock().held = Some(taken);
         true

@@ -271,8 +271,6 @@ pub struct LeaderHint {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// The request needs a higher format level than the cluster has.
-    FormatLevelTooLow,
     /// The response is too large to be stored for an idempotency key.
     StoredResponseTooLarge,
     /// Authentication is disabled, and the node does not serve this anonymous client.
@@ -313,6 +311,14 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// A rejection that changed nothing, and that a retry would not help.
+    pub(crate) fn new(status: u16, code: Code, detail: String, request_id: String) -> Self {
+        let kind = format!("urn:quorate:problem:{code}");
+        let title = code.title().to_owned();
+        let outcome = OutcomeKind::NotApplied;
+        Self { kind, title, status, detail, code, retryable: false, outcome, request_id, leader: None, reason: None }
+    }
+
     /// Whether the client made this problem because the TLS handshake rejected its certificate. No request was served,
     /// so it has no request id. Unlike other refusals, it says nothing about other nodes.
     pub(crate) fn is_certificate_rejection(&self) -> bool {

@@ -99,44 +99,19 @@ fn unavailable() -> Reaction {
 }
 
 #[apply(current_thread_test!)]
-async fn the_client_omits_idempotency_keys_if_the_cluster_does_not_support_them() {
-    let refusal = |code: &str, detail: &str| {
-        let Reaction::Answer { status, headers, body } = problem(409, code, false, "not_applied") else { panic!() };
-        let body = String::from_utf8(body).unwrap().replace(&format!("because of {code}"), detail);
-        Reaction::Answer { status, headers, body: body.into() }
+async fn the_client_drops_the_idempotency_key_of_a_write_whose_response_is_too_large_to_store() {
+    let Reaction::Answer { status, headers, body } = problem(400, "bad_request", false, "not_applied") else {
+        panic!()
     };
-    for (code, detail) in [
-        ("conflict", "the cluster is at format level 1, and this takes level 4"),
-        ("bad_request", "the header idempotency-key is not available in this version; leave it out"),
-    ] {
-        let server = Server::script([refusal(code, detail), put_done(), put_done()]);
-        let client = idempotent_client(&[&server.url]);
-        put(&client).await.unwrap();
-        put(&client).await.unwrap();
-        let named: Vec<_> =
-            server.requests().iter().map(|request| request.header("idempotency-key").is_some()).collect();
-        assert_eq!(named, [true, false, false]);
-    }
-}
-
-#[apply(current_thread_test!)]
-async fn the_client_drops_an_idempotency_key_based_on_the_reason_field_and_not_the_error_text() {
-    for (status, code, reason, expected) in [
-        (409, "conflict", "format_level_too_low", [true, false, false]),
-        (400, "bad_request", "stored_response_too_large", [true, false, true]),
-    ] {
-        let Reaction::Answer { status, headers, body } = problem(status, code, false, "not_applied") else { panic!() };
-        let mut body: serde_json::Value = serde_json::from_slice(&body).unwrap();
-        body["reason"] = reason.into();
-        let rejection = Reaction::Answer { status, headers, body: body.to_string().into() };
-        let server = Server::script([rejection, put_done(), put_done()]);
-        let client = idempotent_client(&[&server.url]);
-        put(&client).await.unwrap();
-        put(&client).await.unwrap();
-        let named: Vec<_> =
-            server.requests().iter().map(|request| request.header("idempotency-key").is_some()).collect();
-        assert_eq!(named, expected, "{reason}");
-    }
+    let mut body: serde_json::Value = serde_json::from_slice(&body).unwrap();
+    body["reason"] = "stored_response_too_large".into();
+    let rejection = Reaction::Answer { status, headers, body: body.to_string().into() };
+    let server = Server::script([rejection, put_done(), put_done()]);
+    let client = idempotent_client(&[&server.url]);
+    put(&client).await.unwrap();
+    put(&client).await.unwrap();
+    let named: Vec<_> = server.requests().iter().map(|request| request.header("idempotency-key").is_some()).collect();
+    assert_eq!(named, [true, false, true]);
 }
 
 #[apply(current_thread_test!)]

@@ -11,9 +11,7 @@ use crate::wire::{
 
 impl BackupChangeReply {
     /// Converts the result of changing a backup target.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {
+    pub(crate) fn of(changed: node::BackupChangeResult, dry_run: bool) -> Self {
         let store = changed.tried.map(|tried| StoreInfo {
             made: tried.made,
             can_delete: tried.can_delete,
@@ -32,9 +30,7 @@ fn declared(json: &str) -> Value {
 
 impl AlarmInfo {
     /// An alarm of a node.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn of(id: NodeId, node: &str, alarm: &node::Alarm) -> Self {
+    pub(crate) fn of(id: NodeId, node: &str, alarm: &node::Alarm) -> Self {
         Self {
             name: alarm.name.clone(),
             subject: alarm.subject.clone(),

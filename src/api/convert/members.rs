@@ -8,9 +8,7 @@ use crate::wire::{
 
 impl MemberChangeReply {
     /// The response to a membership change.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn of(changed: node::ChangeOutcome, dry_run: bool) -> Self {
+    pub(crate) fn of(changed: node::ChangeOutcome, dry_run: bool) -> Self {
         Self {
             id: changed.id.map(NodeId::get),
             dry_run,
@@ -41,8 +39,7 @@ impl AddMemberRequest {
     ///
     /// # Errors
     /// [`Invalid`]: a name or address is invalid, or `replaces` is given for a learner.
-    #[doc(hidden)]
-    pub fn into_change(self) -> Result<node::Change, Invalid> {
+    pub(crate) fn into_change(self) -> Result<node::Change, Invalid> {
         let votes = self.role.unwrap_or(MemberRole::Voter) == MemberRole::Voter;
         if self.replaces.is_some() && !votes {
             return Err(Invalid::request("replaces is only for a voter; leave it out, or set role to \"voter\""));
@@ -64,8 +61,7 @@ impl UpdateMemberRequest {
     ///
     /// # Errors
     /// [`Invalid`]: no change is requested, or a name or address is invalid.
-    #[doc(hidden)]
-    pub fn into_change(self, id: NodeId) -> Result<node::Change, Invalid> {
+    pub(crate) fn into_change(self, id: NodeId) -> Result<node::Change, Invalid> {
         if self == Self::default() {
             return Err(Invalid::request(
                 "the body changes nothing; it must have role, zone, priority, name, peer_addr or client_url",

@@ -9,9 +9,7 @@ use crate::wire::{
 
 impl PutReply {
     /// Converts the state machine's result of a put.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(key: Key, meta: state::RecordMeta) -> Self {
+    pub(crate) fn from_state(key: Key, meta: state::RecordMeta) -> Self {
         Self {
             key: key.into_bytes(),
             create_revision: meta.create_revision.get(),
@@ -24,9 +22,7 @@ impl PutReply {
 
 impl Record {
     /// Converts a record of the state machine, with or without its value.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(record: state::Record, keys_only: bool) -> Self {
+    pub(crate) fn from_state(record: state::Record, keys_only: bool) -> Self {
         Self {
             key: record.key.into_bytes(),
             value: (!keys_only).then_some(record.value),
@@ -40,9 +36,7 @@ impl Record {
 
 impl WatchEvent {
     /// Converts a change of the state machine, without the previous record.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn from_state(record: &VersionedRecord) -> Self {
+    pub(crate) fn from_state(record: &VersionedRecord) -> Self {
         let key = record.key.as_bytes().clone();
         let mod_revision = record.revision.get();
         match &record.change {

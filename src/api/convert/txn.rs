@@ -16,8 +16,7 @@ impl TxnRequest {
     ///
     /// # Errors
     /// [`Invalid`] with what was wrong and where.
-    #[doc(hidden)]
-    pub fn into_txn(self, value_bytes_max: usize) -> Result<state::Txn, Invalid> {
+    pub(crate) fn into_txn(self, value_bytes_max: usize) -> Result<state::Txn, Invalid> {
         let txn = self.into_parts(value_bytes_max)?;
         txn.check().map_err(Invalid::request)?;
         let bytes = txn.size().bytes;

@@ -273,23 +273,9 @@ impl Call {
         let class = failure.class();
         let unavailable = matches!(class.status.as_u16(), 429 | 503 | 504);
         let leader = unavailable.then(|| api.service().monitoring.leader()).flatten();
-        let request_id = self.request_id();
-        let problem = Problem {
-            kind: format!("urn:quorate:problem:{}", class.code),
-            title: class.code.title().to_owned(),
-            status: class.status.as_u16(),
-            detail: failure.to_string(),
-            code: class.code,
-            retryable: class.retryable,
-            outcome: class.outcome,
-            request_id: request_id.to_str().unwrap_or_default().to_owned(),
-            leader: leader.map(|(id, member)| LeaderHint {
-                id: id.get(),
-                name: member.name,
-                client_url: member.client_url,
-            }),
-            reason: class.reason,
-        };
+        let leader =
+            leader.map(|(id, member)| LeaderHint { id: id.get(), name: member.name, client_url: member.client_url });
+        let problem = Problem { leader, ..failure.problem(self.request_id().to_str().unwrap_or_default().to_owned()) };
         let mut response = json(class.status, &problem).unwrap_or_else(|_| Response::new(Body::empty()));
         *response.status_mut() = class.status;
         let headers = response.headers_mut();

@@ -12,7 +12,7 @@ use crate::node::{BackupError, MemberError, ReadError, TransferError, WriteError
 use crate::service::{LockError, OverloadReason, ServiceError};
 use crate::state::{Denial, MirrorRejection, Rejection};
 use crate::types::Revision;
-use crate::wire::{Code, Invalid, OutcomeKind, Reason};
+use crate::wire::{Code, Invalid, OutcomeKind, Problem, Reason};
 
 /// The default for `Retry-After`: about as long as an election takes.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -140,6 +140,12 @@ const fn not_found(code: Code) -> Class {
 }
 
 impl Failure {
+    /// The problem document, without a hint at the leader.
+    pub(in crate::api) fn problem(&self, request_id: String) -> Problem {
+        let Class { status, code, reason, retryable, outcome, .. } = self.class();
+        Problem { reason, retryable, outcome, ..Problem::new(status.as_u16(), code, self.to_string(), request_id) }
+    }
+
     /// The status, code and retry advice for this failure.
     pub(crate) fn class(&self) -> Class {
         match self {

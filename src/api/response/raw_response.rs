@@ -52,19 +52,7 @@ pub(in crate::api) fn without_node(failure: &Failure) -> Response {
 }
 
 fn problem(status: StatusCode, failure: &Failure) -> Problem {
-    let class = failure.class();
-    Problem {
-        kind: format!("urn:quorate:problem:{}", class.code),
-        title: class.code.title().to_owned(),
-        status: status.as_u16(),
-        detail: failure.to_string(),
-        code: class.code,
-        retryable: class.retryable,
-        outcome: class.outcome,
-        request_id: format!("{:016x}", rand::random::<u64>()),
-        leader: None,
-        reason: class.reason,
-    }
+    Problem { status: status.as_u16(), ..failure.problem(format!("{:016x}", rand::random::<u64>())) }
 }
 
 fn encode_response(status: StatusCode, failure: &Failure) -> Vec<u8> {

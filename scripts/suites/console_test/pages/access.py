@@ -153,24 +153,6 @@ def concurrent_edits_of_a_role_are_all_kept(console: Console) -> None:
 
 
 @scenario()
-def a_role_is_saved_below_format_level_ten(console: Console) -> None:
-    def refuse_patch(route: Route) -> None:
-        problem = {"code": "conflict", "detail": "", "outcome": "not_applied", "reason": "format_level_too_low"}
-        if route.request.method == "PATCH":
-            route.fulfill(status=409, content_type="application/problem+json", json=problem)
-        else:
-            route.continue_()
-
-    page = console.open("#/access/roles")
-    page.route("**/v1/auth/roles/older", refuse_patch)
-    dialog = dialog_of(page, "New role")
-    dialog.get_by_label("Name").fill("older")
-    dialog.get_by_label("Prefix", exact=True).fill("a/")
-    submit(dialog, "Create role")
-    assert permissions_of(console.lab, "older") == {(("prefix", "a/"), ("right", "read"))}
-
-
-@scenario()
 def a_role_and_a_user_are_created_changed_and_deleted(console: Console) -> None:
     lab = console.lab
     page = console.open("#/access/roles")

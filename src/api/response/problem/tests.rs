@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::state::Level;
 use crate::storage;
 use crate::test_support::pages;
 use crate::types::{Key, LeaseId, NodeId};
@@ -208,26 +207,6 @@ fn an_unknown_outcome_is_never_called_retryable() {
     for (when, failure) in every_failure() {
         let class = failure.class();
         assert!(class.outcome == OutcomeKind::NotApplied || !class.retryable, "{when}");
-    }
-}
-
-/// Released clients do not read `reason`. They match these words in `detail`.
-#[test]
-fn rejections_with_a_reason_keep_the_words_that_older_clients_match() {
-    let mut failures = every_failure();
-    let too_low = Rejection::LevelTooLow { level: Level::FIRST, needed: Level::STORED_RESPONSES };
-    let held_back = WriteError::LevelHeldBack { newest: Level::STORED_RESPONSES, why: "n2 is down".to_owned() };
-    failures.extend([("level too low", WriteError::Rejected(too_low).into()), ("level held back", held_back.into())]);
-    for (reason, code, words) in [
-        (Reason::FormatLevelTooLow, Code::Conflict, "format level"),
-        (Reason::StoredResponseTooLarge, Code::BadRequest, "kept for an idempotency key"),
-    ] {
-        let marked: Vec<_> = failures.iter().filter(|(_, failure)| failure.class().reason == Some(reason)).collect();
-        assert!(!marked.is_empty(), "{reason:?}");
-        for (name, failure) in marked {
-            assert_eq!(failure.class().code, code, "{name}");
-            assert!(failure.to_string().contains(words), "{name}: {failure}");
-        }
     }
 }
 

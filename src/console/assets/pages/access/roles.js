@@ -31,7 +31,7 @@ function createRole() {
         throw new Error(`"${name.value}" is not a valid role name. Use up to 64 of a-z, A-Z, 0-9, ".", "-" and "_".`);
       }
       await checkIsNew("roles", name.value);
-      return await save(pathOf("roles", name.value), { create: true, grant: json }, json);
+      return await save(pathOf("roles", name.value), { create: true, grant: json });
     },
   });
 }
@@ -59,7 +59,7 @@ async function editRole(name) {
           "The role was changed after you opened it. Nothing was saved. The list now has that change and yours. Check it, and save again.",
         );
       }
-      return await save(path, { grant: without(json, role), revoke: without(role, json) }, json);
+      return await save(path, { grant: without(json, role), revoke: without(role, json) });
     },
   });
 }

@@ -34,7 +34,7 @@ export function pathOf(collection, name) {
 }
 
 /**
- * Throws if the name is taken. Below format level 10, `save` would replace the existing user or role.
+ * Throws if the name is taken.
  * @param {"users" | "roles"} collection
  * @param {string} name
  */
@@ -49,14 +49,12 @@ export async function checkIsNew(collection, name) {
 }
 
 /**
- * Sends a PATCH, which keeps concurrent changes. Below format level 10, the cluster can only replace the whole entry.
+ * Sends a PATCH, which keeps concurrent changes.
  * @param {string} path
  * @param {object} patch
- * @param {object} whole
  */
-export async function save(path, patch, whole) {
-  const result = await write("PATCH", path, { json: patch });
-  return result.error?.reason === "format_level_too_low" ? await write("PUT", path, { json: whole }) : result;
+export function save(path, patch) {
+  return write("PATCH", path, { json: patch });
 }
 
 /**

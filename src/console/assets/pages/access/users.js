@@ -47,12 +47,8 @@ async function createUser() {
     ],
     async onSubmit() {
       await checkIsNew("users", name.value);
-      const json = { roles: roles.read(), password: password.value || undefined };
-      return await save(
-        pathOf("users", name.value),
-        { create: true, grant: json.roles, password: json.password },
-        json,
-      );
+      const patch = { create: true, grant: roles.read(), password: password.value || undefined };
+      return await save(pathOf("users", name.value), patch);
     },
   });
 }
@@ -77,13 +73,8 @@ async function editUser(name) {
       // Only this dialog's changes are applied, so it does not bring back a role that was revoked meanwhile.
       /** @type {User} */
       const current = await get(path);
-      const merged = [...new Set([...current.roles.filter((role) => !removed.includes(role)), ...added])];
-      const json = {
-        roles: added.length || removed.length ? merged : undefined,
-        password: password.value || undefined,
-      };
       const revoke = removed.filter((role) => current.roles.includes(role));
-      return await save(path, { grant: added, revoke, password: json.password }, json);
+      return await save(path, { grant: added, revoke, password: password.value || undefined });
     },
   });
 }

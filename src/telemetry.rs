@@ -25,7 +25,6 @@ mod outputs;
 mod process;
 mod prometheus_text;
 pub(crate) mod stages;
-mod zap;
 
 pub use prometheus_text::{PLAIN_CONTENT_TYPE, plain_text};
 
@@ -104,7 +103,7 @@ pub fn init(format: LogFormat, default_directive: &str, etcd_outputs: Option<&[S
     let lines = match format {
         LogFormat::Text => lines.fmt_fields(EscapedFields).boxed(),
         LogFormat::Json if etcd_outputs.is_some() => {
-            lines.json().flatten_event(true).map_event_format(zap::ZapKeys).boxed()
+            lines.json().flatten_event(true).map_event_format(outputs::ZapKeys).boxed()
         }
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use super::metrics::ApiMetrics;
-use super::request::origin::AllowedOrigins;
+use super::request::guard::AllowedOrigins;
 use crate::service::{Admission, ApiConfig, EventThrottle, Service};
 use crate::telemetry::Metrics;
 

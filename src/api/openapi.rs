@@ -1,12 +1,13 @@
 //! The OpenAPI 3.1 document, generated from the handlers and wire types. A test compares it with `Route::ALL`.
-
-mod enums;
-mod operations;
+//!
+//! This file adds what all operations share: authentication, error responses and response headers. It also names the
+//! enums, values and variants that a generator would otherwise number.
 
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use http::header;
+use serde_json::{Value, json};
 use utoipa::OpenApi;
 
 use super::request::call::{Call, JSON};
@@ -22,7 +23,7 @@ use crate::wire;
             a plain string if it is UTF-8, and base64 in `<name>_base64` otherwise.",
     ),
     components(schemas(
-        wire::wire::Record,
+        wire::Record,
         wire::PutReply,
         wire::TxnRequest,
         wire::TxnReply,
@@ -46,14 +47,14 @@ pub(super) fn generate(operations: utoipa::openapi::OpenApi) -> serde_json::Resu
     let requests = schemas.into_iter().flatten().filter(|(_, schema)| schema["additionalProperties"] == false);
     requests.for_each(|(_, schema)| wire::spelling::describe(schema));
     wire::lease_id::describe(&mut document["components"]["schemas"]);
-    enums::describe_schemas(&mut document["components"]["schemas"]);
-    operations::add_components(&mut document);
+    describe_schemas(&mut document["components"]["schemas"]);
+    add_components(&mut document);
     for (path, methods) in document["paths"].as_object_mut().into_iter().flatten() {
         for (method, operation) in methods.as_object_mut().into_iter().flatten() {
-            operations::describe(path, method, operation);
+            describe(path, method, operation);
             let parameters = operation.get_mut("parameters").and_then(serde_json::Value::as_array_mut);
             for parameter in parameters.into_iter().flatten() {
-                enums::describe_parameter(path, parameter);
+                describe_parameter(path, parameter);
                 remove_null_type(&mut parameter["schema"]);
             }
         }
@@ -81,12 +82,154 @@ pub(super) fn get_openapi(call: &Call, document: fn() -> Bytes) -> Result<Respon
     Ok(response)
 }
 
+/// The schema's name, the parameter's name, the prefix of the paths that take it, and its values.
+const PARAMETERS: [(&str, &str, &str, &[&str]); 11] = [
+    ("Consistency", "consistency", "/v1/", &["linearizable", "bounded", "stale"]),
+    ("Durability", "durability", "/v1/", &["quorum", "offsite"]),
+    ("ListOrder", "order", "/v1/kv", &["asc", "desc"]),
+    ("Dataref", "dataref", "/v1/kv", &["value", "data"]),
+    ("EventType", "type", "/v1/watch", &["put", "delete"]),
+    ("ChangesView", "view", "/v1/changes", &["revisions", "deleted", "summary"]),
+    ("UndoMode", "mode", "/v1/undo", &["rewind", "revert", "undelete"]),
+    ("LiveLeases", "live_leases", "/v1/undo", &["skip", "reattach", "write"]),
+    ("UsageMeasure", "by", "/v1/usage", &["bytes", "writes"]),
+    ("SyncsView", "view", "/v1/syncs", &["local", "leader"]),
+    (
+        "SyncAction",
+        "order",
+        "/v1/syncs",
+        &["pause", "resume", "verify", "switch", "promote", "copy-users", "stop-copying-users"],
+    ),
+];
+
+fn reference(schema: &str) -> Value {
+    json!({ "$ref": format!("#/components/schemas/{schema}") })
+}
+
+/// Refers a parameter to its enum, if it has one.
+fn describe_parameter(path: &str, parameter: &mut Value) {
+    for (schema, name, prefix, _) in PARAMETERS {
+        if parameter["name"] == name && path.starts_with(prefix) {
+            parameter["schema"] = reference(schema);
+        }
+    }
+}
+
+/// Adds the enums of the parameters, and names the values and variants that a generator would otherwise number.
+fn describe_schemas(schemas: &mut Value) {
+    for (schema, _, _, values) in PARAMETERS {
+        schemas[schema] = json!({ "type": "string", "enum": values });
+    }
+    schemas["WatchEvent"]["properties"]["type"] = reference("EventType");
+    for (owner, field, name) in [
+        ("Compare", "op", "CompareOperator"),
+        ("Compare", "target", "CompareTarget"),
+        ("TxnGet", "order", "SortOrder"),
+        ("TxnGet", "sort", "SortTarget"),
+    ] {
+        // An inlined enum is the first alternative, before `null` if the field is optional.
+        let alternatives = schemas[owner]["properties"][field]["oneOf"].as_array_mut();
+        if let Some(inlined) = alternatives.and_then(|alternatives| alternatives.first_mut()) {
+            let schema = std::mem::replace(inlined, reference(name));
+            schemas[name] = schema;
+        }
+    }
+    schemas["CompareOperator"]["x-enum-varnames"] =
+        json!(["EQUAL", "NOT_EQUAL", "LESS", "GREATER", "LESS_OR_EQUAL", "GREATER_OR_EQUAL"]);
+    for name in ["TxnOp", "TxnOpReply", "WatchMessage"] {
+        for variant in schemas[name]["oneOf"].as_array_mut().into_iter().flatten() {
+            let title = variant_title(name, variant);
+            variant["title"] = json!(title);
+        }
+    }
+}
+
+/// A name such as `TxnOpPut`, from the variant's `event` or its only field.
+fn variant_title(name: &str, variant: &Value) -> String {
+    let tag = variant.pointer("/properties/event/enum/0").unwrap_or(&variant["required"][0]);
+    let (initial, rest) = tag.as_str().and_then(|tag| tag.split_at_checked(1)).unwrap_or_default();
+    format!("{name}{}{rest}", initial.to_uppercase())
+}
+
+/// The name, type and description of each response header.
+const HEADERS: [(&str, &str, &str); 7] = [
+    ("ETag", "string", "The key's mod revision in quotes, for `If-Match`. Absent if the key does not exist."),
+    ("Quorate-Create-Revision", "integer", "The revision that created the key."),
+    ("Quorate-Version", "integer", "The number of writes to the key since it was created."),
+    ("Quorate-Lease", "string", "The id of the key's lease in decimal; 0 for none."),
+    ("Quorate-Revision", "integer", "The revision of the store."),
+    ("Retry-After", "integer", "The seconds to wait before a retry."),
+    ("WWW-Authenticate", "string", "The authentication schemes that the node accepts."),
+];
+
+/// The paths that ignore credentials.
+const PROBES: [&str; 3] = ["/healthz", "/readyz", "/openapi.json"];
+
+/// Adds the security schemes and the headers that [`describe`] refers to.
+fn add_components(document: &mut Value) {
+    document["components"]["securitySchemes"] = json!({
+        "token": { "type": "http", "scheme": "bearer", "description": "A token of this cluster, or a JWT." },
+        "password": { "type": "http", "scheme": "basic", "description": "The user name is percent-encoded." },
+    });
+    // The empty alternative is for a cluster with authentication disabled, and for a client certificate.
+    document["security"] = json!([{ "token": [] }, { "password": [] }, {}]);
+    for (name, kind, description) in HEADERS {
+        let mut schema = json!({ "type": kind });
+        if kind == "integer" {
+            schema["format"] = json!("int64");
+        }
+        document["components"]["headers"][name] = json!({ "description": description, "schema": schema });
+    }
+}
+
+/// Completes one operation. A response that its handler declares keeps its description.
+fn describe(path: &str, method: &str, operation: &mut Value) {
+    let is_probe = PROBES.contains(&path);
+    if is_probe || path == "/v1/auth/sign-in" {
+        operation["security"] = json!([]);
+    }
+    let Some(responses) = operation["responses"].as_object_mut() else { return };
+    let is_head = method == "head";
+    for (status, description, is_possible) in [
+        ("400", "bad_request", !is_head),
+        ("401", "unauthenticated", !is_probe),
+        ("403", "permission_denied", !is_probe),
+        ("default", "any other error", true),
+    ] {
+        if is_possible {
+            responses.entry(status).or_insert_with(|| json!({ "description": description }));
+        }
+    }
+    for (status, response) in responses {
+        if !is_head && !status.starts_with(['2', '3']) {
+            response["content"]["application/problem+json"]["schema"] =
+                json!({ "$ref": "#/components/schemas/Problem" });
+        }
+        for &name in headers_of(path, method, status) {
+            response["headers"][name] = json!({ "$ref": format!("#/components/headers/{name}") });
+        }
+    }
+}
+
+fn headers_of(path: &str, method: &str, status: &str) -> &'static [&'static str] {
+    let is_key = path == "/v1/kv/{key}";
+    match (method, status) {
+        ("get" | "head", "200" | "304") if is_key => {
+            &["ETag", "Quorate-Create-Revision", "Quorate-Version", "Quorate-Lease", "Quorate-Revision"]
+        }
+        ("put", "200" | "201") | (_, "412") if is_key => &["ETag", "Quorate-Revision"],
+        (_, "200" | "201" | "202") => &["Quorate-Revision"],
+        (_, "401") => &["WWW-Authenticate"],
+        (_, "429") => &["Retry-After"],
+        _ => &[],
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::super::routes::{Route, openapi_json};
-    use super::*;
 
     fn document() -> serde_json::Value {
         serde_json::from_slice(&openapi_json()).unwrap()

@@ -12,14 +12,12 @@ use http::Method;
 use prometheus_client::registry::Registry;
 use utoipa::OpenApi;
 
-use super::admin::{
-    audit, audit_search, backups, bootstrap, compaction, members, quotas, settings, syncs, users, verify,
-};
+use super::admin::{audit, backups, compaction, members, quotas, syncs, users, verify};
 use super::context::Api;
-use super::coordination::{leases, lock_list, locks};
+use super::coordination::{leases, locks};
 use super::keys::{changes, digest, history, kv, list, syntax, txn, undo, usage, watch};
 use super::metrics::ApiMetrics;
-use super::monitoring::{cluster, events, ops, series};
+use super::monitoring::{cluster, ops, series};
 use super::openapi;
 use super::request::call::Call;
 use super::response::problem::{Failure, HttpError};
@@ -154,7 +152,7 @@ endpoints! {
         POST => leases::keep_lease(api, call).await,
     }
     Locks "/v1/locks" [Data] {
-        GET => lock_list::list_locks(api, call).await,
+        GET => locks::list_locks(api, call).await,
     }
     Lock "/v1/locks/{name}" [Data] {
         GET => locks::get_lock(api, call).await,
@@ -183,7 +181,7 @@ endpoints! {
         GET | HEAD => cluster::get_status(api, call),
     }
     Settings "/v1/settings" [AdminRead, AdminChange] {
-        GET | HEAD => settings::get_settings(api, call).await,
+        GET | HEAD => cluster::get_settings(api, call).await,
     }
     Cluster "/v1/cluster" [Monitoring] {
         GET | HEAD => cluster::get_cluster(api, call).await,
@@ -192,11 +190,11 @@ endpoints! {
         GET | HEAD => series::get_series(api, call).await,
     }
     Events "/v1/cluster/events" [Monitoring] {
-        GET | HEAD => events::list_events(api, call).await,
+        GET | HEAD => cluster::list_events(api, call).await,
     }
     Bootstrap "/v1/cluster/bootstrap" [Monitoring, Bootstrap] {
-        GET | HEAD => bootstrap::get_bootstrap(api, call),
-        POST => bootstrap::post_bootstrap(api, call, body).await,
+        GET | HEAD => members::get_bootstrap(api, call),
+        POST => members::post_bootstrap(api, call, body).await,
     }
     Leader "/v1/cluster/leader" [AdminRead, AdminChange] {
         POST => cluster::post_leader(api, call, body).await,
@@ -254,7 +252,7 @@ endpoints! {
         GET => audit::get_audit(api, call).await,
     }
     AuditSearch "/v1/audit/search" [AuditLog] {
-        GET => audit_search::search_audit(api, call).await,
+        GET => audit::search_audit(api, call).await,
     }
     AuditWriters "/v1/audit/writers" [AuditLog] {
         GET => changes::find_writers(api, call).await,

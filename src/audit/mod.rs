@@ -8,14 +8,13 @@
 //! [`AuditLog::append`] and `durable` is on disk when the call returns. The oldest files are removed when the log exceeds
 //! its size limit. `service` decides what is recorded, and `node` copies it off-site.
 
-mod chain;
 mod files;
 mod log;
 mod record;
 mod search;
 
-pub use chain::{ChainError, ChainVerifier};
 pub use files::{ReadPosition, is_log};
 pub use log::{AuditLog, FOLDER};
+pub use record::{ChainError, ChainVerifier};
 pub use record::{KeyAccess, Record, first_seq};
 pub(crate) use search::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition};

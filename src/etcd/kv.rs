@@ -4,7 +4,6 @@
 //! of a very large range.
 
 mod check;
-mod encoded;
 mod request;
 mod response;
 mod stream;
@@ -38,7 +37,7 @@ pub(super) fn methods() -> Vec<Method> {
 /// Refuses a transaction with too many parts before it is decoded.
 fn counting_parts(mut method: Method) -> Method {
     if let Handler::Unary(handler) = method.handler {
-        method.handler = Handler::Unary(Box::new(move |call, request| match encoded::has_too_many_parts(&request) {
+        method.handler = Handler::Unary(Box::new(move |call, request| match check::has_too_many_parts(&request) {
             true => future::err(check::TOO_MANY_OPERATIONS).boxed(),
             false => handler(call, request),
         }));

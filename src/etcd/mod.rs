@@ -14,7 +14,6 @@ mod framing;
 mod front_end;
 mod gateway;
 mod grpc;
-mod gzip;
 mod health;
 mod json;
 mod json_writer;

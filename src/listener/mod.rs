@@ -10,7 +10,6 @@ mod http2;
 mod probes;
 mod read_ahead;
 mod slots;
-mod streams;
 mod unread;
 
 use axum::extract::Request;

@@ -3,9 +3,7 @@
 //! An admin request's record is on disk before the response is sent. If the client disconnects, the request is recorded
 //! without an outcome. Records contain no secrets or values. Denials beyond a few per second are only counted.
 
-mod reader;
 pub(super) mod search;
-pub(super) mod writers;
 
 use std::sync::Arc;
 

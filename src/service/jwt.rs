@@ -1,11 +1,15 @@
 //! Authentication by JSON Web Tokens (RFC 7519), verified with public keys from a file.
 //!
 //! A token must have the configured audience and issuer, an algorithm that fits its key, and an expiry. Keys are
-//! reloaded without a restart. `claims` decides which user and roles a verified token has.
+//! reloaded without a restart.
+//!
+//! A nested claim is named by the path to it, with dots in between: `realm_access.roles`. A part may contain dots
+//! itself, as in `kubernetes.io.namespace`. A value grants roles only through a mapping that an administrator created
+//! for exactly that claim and value.
 
-mod claims;
 mod rejection;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +26,14 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
-use self::claims::VerifiedJwt;
 use self::rejection::quoted;
-pub(crate) use self::rejection::{JwtCheck, JwtRejection};
-use crate::clock;
 use crate::codec::text;
-use crate::host;
 use crate::host::reload::ReloadTimer;
-use crate::types::{InvalidValue, UserName, WallTime};
+use crate::state::{CLAIM_MAPPINGS_MAX, Credential, Principal, Users};
+use crate::types::{InvalidValue, USER_NAME_BYTES_MAX, UserName, WallTime};
+use crate::{clock, host};
+
+pub(crate) use self::rejection::{JwtCheck, JwtRejection};
 
 /// How often the key file is checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -257,7 +261,7 @@ fn header_rejection(token: &str) -> JwtRejection {
 
 impl JwtSettings {
     fn user_name(&self, claims: &Value) -> Option<String> {
-        let name = claims::find(claims, &self.claim)?.as_str()?;
+        let name = find_claim(claims, &self.claim)?.as_str()?;
         UserName::of_caller(name).is_ok().then(|| name.to_owned())
     }
 
@@ -299,7 +303,7 @@ impl JwtSettings {
             JwtCheck::NotBefore => ("nbf", now()),
             _ => (self.claim.as_str(), "it must be a user name".to_owned()),
         };
-        let value = quoted(claims::find(claims, claim).unwrap_or(&Value::Null));
+        let value = quoted(find_claim(claims, claim).unwrap_or(&Value::Null));
         JwtRejection { check, detail: format!("'{claim}' is {value}; {expected}"), user: self.user_name(claims) }
     }
 }
@@ -381,6 +385,74 @@ impl JwtKeys {
             }
         }
     }
+}
+
+/// Claims that hold a list as one string with spaces (RFC 8693 §4.2; `scp` at Entra).
+const SPACE_SEPARATED: [&str; 2] = ["scope", "scp"];
+
+/// A JWT whose signature, issuer, audience and expiry are valid.
+#[derive(Debug)]
+pub(in crate::service) struct VerifiedJwt {
+    user: String,
+    expires: WallTime,
+    claims: Value,
+}
+
+impl VerifiedJwt {
+    /// The caller, with the claim mappings in `users` that the token matches.
+    pub(in crate::service) fn principal(&self, users: &Users) -> Result<Principal, JwtRejection> {
+        let rejected = |check: JwtCheck, detail| JwtRejection { user: Some(self.user.clone()), ..check.failed(detail) };
+        let mut mappings = BTreeSet::new();
+        if users.has_claim_mappings() {
+            mappings = mapping_names(&self.claims);
+            mappings.retain(|name| users.user(name).is_some());
+        }
+        let expires = self.expires;
+        let credential = match mappings.len() {
+            0 if users.user(&self.user).is_none() => {
+                return Err(rejected(JwtCheck::UnknownUser, format!("there is no user {}", self.user)));
+            }
+            0 => Credential::Jwt { expires },
+            1..=CLAIM_MAPPINGS_MAX => Credential::MappedJwt { expires, mappings: mappings.into_iter().collect() },
+            count => {
+                let detail = format!("it matches {count} claim mappings; at most {CLAIM_MAPPINGS_MAX} are allowed");
+                return Err(rejected(JwtCheck::TooManyMappings, detail));
+            }
+        };
+        Ok(Principal::authenticated(self.user.clone(), credential))
+    }
+}
+
+/// The claim with this path. A claim whose own name is the whole path comes first.
+fn find_claim<'a>(claims: &'a Value, path: &str) -> Option<&'a Value> {
+    let nested = |(at, _): (usize, &str)| find_claim(claims.get(&path[..at])?, &path[at + 1..]);
+    claims.get(path).or_else(|| path.rmatch_indices('.').find_map(nested))
+}
+
+/// The names of all mappings that these claims would match.
+fn mapping_names(claims: &Value) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let mut objects = vec![(String::new(), claims)];
+    while let Some((parent, object)) = objects.pop() {
+        // With a '=' in its name, a claim could pass for another claim with a longer value.
+        for (name, value) in object.as_object().into_iter().flatten().filter(|(name, _)| !name.contains('=')) {
+            let path = format!("{parent}{name}");
+            if path.len() > USER_NAME_BYTES_MAX {
+                continue;
+            }
+            let of_value = |text: &str| UserName::of_claim(&path, text);
+            match value {
+                Value::String(text) if SPACE_SEPARATED.contains(&path.as_str()) => {
+                    names.extend(text.split(' ').map(of_value));
+                }
+                Value::String(text) => names.extend([of_value(text)]),
+                Value::Array(items) => names.extend(items.iter().filter_map(Value::as_str).map(of_value)),
+                Value::Object(_) => objects.push((format!("{path}."), value)),
+                Value::Null | Value::Bool(_) | Value::Number(_) => {}
+            }
+        }
+    }
+    names
 }
 
 #[cfg(test)]
@@ -589,5 +661,39 @@ mod tests {
             let signed = serde_json::from_slice(bytes).map(|claims| issuer.token(&header, &claims));
             open(&text).is_ok() | keys.check(&signed.unwrap_or_else(|_| text.to_string())).is_ok()
         });
+    }
+
+    #[test]
+    fn jwt_claims_of_common_identity_providers_convert_to_claim_mapping_names() {
+        let claims = json!({
+            "realm_access": { "roles": ["billing", 7, ["inner"], { "a": "b" }] },
+            "https://example.com/roles": ["Editor"],
+            "groups": ["Domain Admins", "CN=ops,OU=it"],
+            "kubernetes.io": { "namespace": "shop", "serviceaccount": { "name": "api" } },
+            "scope": "read write",
+            "name": "ada admin",
+            "email_verified": true,
+            "groups=CN": "root,OU=it",
+        });
+        let expected = [
+            "claim:groups=CN=ops,OU=it",
+            "claim:groups=Domain Admins",
+            "claim:https://example.com/roles=Editor",
+            "claim:kubernetes.io.namespace=shop",
+            "claim:kubernetes.io.serviceaccount.name=api",
+            "claim:name=ada admin",
+            "claim:realm_access.roles=billing",
+            "claim:scope=read",
+            "claim:scope=write",
+        ];
+        assert_eq!(Vec::from_iter(mapping_names(&claims)), expected);
+    }
+
+    #[test]
+    fn a_nested_claim_is_found_by_its_path() {
+        let claims = json!({ "a.b": 1, "a": { "b": 2, "c": 3 }, "kubernetes.io": { "pod": { "name": 4 } } });
+        let found = ["a.b", "a.c", "kubernetes.io.pod.name", "a.d", "a.b.c", ""];
+        let found = found.map(|path| find_claim(&claims, path).and_then(Value::as_u64));
+        assert_eq!(found, [Some(1), Some(3), Some(4), None, None, None]);
     }
 }

@@ -1,10 +1,12 @@
-//! Reading and renewing leases, and reading the stored response of an idempotency key.
+//! Reading, renewing and revoking leases, and reading the stored response of an idempotency key.
 //!
 //! A caller sees only leases that it may use, and only keys that it may read.
+//!
+//! A lease with more keys than one revision may delete is revoked in several commands. The first is the caller's, and
+//! ends the lease. Further commands only help the leader delete the remaining keys. Each depends on one of those keys
+//! being unchanged, so none can reach a newer lease with the same id.
 
 mod by_expiry;
-pub(super) mod details;
-mod revoke;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +15,14 @@ use bytes::Bytes;
 
 use super::context::Context;
 use super::keys::KeyService;
-use super::{Caller, Freshness, Request, ServiceError};
+use super::{Caller, Freshness, Request, ServiceError, TIMEOUT_MAX, Write};
 use crate::clock::{self, Instant};
 use crate::host;
 use crate::node::{ReadError, WriteError};
-use crate::state::{Denial, KeySpan, Lease, OpReply, Permission, Principal, Rejection, StateView, TxnReply, Users};
+use crate::state::{
+    Compare, CompareOperator, CompareTarget, Denial, KeySpan, Lease, OpReply, Permission, Principal, Rejection,
+    RequestId, StateView, Txn, TxnOp, TxnReply, Users,
+};
 use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{Key, LeaseId, Revision, WallTime};
 
@@ -260,5 +265,161 @@ impl LeaseService {
     async fn newest_view(&self, caller: &Caller, deadline: Instant) -> Result<StateView, ServiceError> {
         let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
         Ok(self.context.read(request, None).await?.view)
+    }
+}
+
+/// The most keys of a lease that are counted, and the most that are listed.
+const KEYS_COUNTED_MAX: usize = 100;
+const KEYS_LISTED_MAX: usize = 3;
+
+/// A page ends once it has read keys of this many bytes, or [`LEASE_KEYS_EXAMINED_MAX`] keys.
+const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A lease in a listing.
+pub(crate) struct ListedLease {
+    pub(crate) id: LeaseId,
+    pub(crate) lease: Lease,
+    /// The remaining TTL; `None` if the leader did not report it.
+    pub(crate) left: Option<Duration>,
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) key_count: usize,
+    /// Whether it has more keys than were counted.
+    pub(crate) more_keys: bool,
+}
+
+impl LeaseService {
+    /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are
+    /// more.
+    pub(crate) async fn lease_details(
+        &self,
+        request: Request<(LeaseId, usize)>,
+    ) -> Result<(Vec<ListedLease>, Revision, bool), ServiceError> {
+        let Request { caller, deadline, operation: (after, limit) } = request;
+        let view = self.newest_view(&caller, deadline).await?;
+        let page =
+            self.leases_in(&view, Request { caller: caller.clone(), deadline, operation: (after, limit) }).await?;
+        let users = self.context.node.applied_users()?;
+        let principal = caller.principal.clone();
+        let revision = page.revision;
+        let read = move || -> Result<(Vec<ListedLease>, bool), ServiceError> {
+            let mut listed = Vec::new();
+            let mut count = 0;
+            let mut bytes = 0;
+            for (id, lease) in page.leases {
+                if count >= LEASE_KEYS_EXAMINED_MAX || bytes >= KEY_BYTES_MAX {
+                    return Ok((listed, true));
+                }
+                let ReadableKeys { mut keys, is_all, examined, .. } =
+                    readable_keys(&view, (id, &lease), KEYS_COUNTED_MAX, &users, &principal)?;
+                count += examined.0;
+                bytes += examined.1;
+                let key_count = keys.len().min(KEYS_COUNTED_MAX);
+                let more_keys = !is_all || keys.len() > KEYS_COUNTED_MAX;
+                keys.truncate(KEYS_LISTED_MAX);
+                listed.push(ListedLease { id, lease, left: None, keys, key_count, more_keys });
+            }
+            Ok((listed, page.more))
+        };
+        let (mut listed, more) = self.context.scan(Some(deadline), read).await?;
+        let ids: Vec<LeaseId> = listed.iter().map(|lease| lease.id).collect();
+        let times = self.context.node.peer_queries()?.lease_times(&ids, deadline).await;
+        for lease in &mut listed {
+            lease.left = times.get(&lease.id).copied();
+            // Also records these reads in the audit log.
+            lease.keys.retain(|key| self.context.check(&caller, &[Permission::Read], KeySpan::one(key)).is_ok());
+        }
+        Ok((listed, revision, more))
+    }
+}
+
+/// What a revocation did.
+#[derive(Debug, Default)]
+pub(crate) struct Revocation {
+    /// The keys that this request deleted. Beyond the first command, the leader may delete some by itself.
+    pub(crate) deleted: u64,
+    pub(crate) revision: Revision,
+}
+
+impl Revocation {
+    /// Adds the reply to one command, and returns whether keys may remain.
+    fn add(&mut self, reply: &TxnReply) -> bool {
+        self.revision = reply.revision;
+        let [OpReply::Revoked { deleted, more }] = reply.responses[..] else { return true };
+        self.deleted += deleted;
+        more
+    }
+}
+
+/// The transaction that deletes more keys of a lease that has ended; `None` if none remain. Blocks on the disk.
+fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
+    let Some(lease) = view.lease(id)?.filter(|lease| lease.is_ending()) else { return Ok(None) };
+    let Some(key) = view.lease_keys(id, &lease, 1)?.pop() else { return Ok(None) };
+    Ok(view.get(&key)?.map(|record| {
+        let target = CompareTarget::ModRevision(record.meta.mod_revision);
+        let unchanged = Compare { key, target, operator: CompareOperator::Equal };
+        Txn { compares: vec![unchanged], success: vec![TxnOp::Revoke { lease: id }], failure: Vec::new() }
+    }))
+}
+
+impl LeaseService {
+    /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` is that of a [`Write`].
+    /// Unless the client set the deadline, each part has the default timeout, up to [`TIMEOUT_MAX`] in all.
+    pub(crate) async fn revoke(
+        &self,
+        request: Request<LeaseId>,
+        idempotency_key: Option<RequestId>,
+        has_client_deadline: bool,
+    ) -> Result<Revocation, ServiceError> {
+        let Request { caller, deadline, operation: lease } = request;
+        let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone() };
+        let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
+        let mut revocation = Revocation::default();
+        let mut part = 0_u64;
+        let latest = self.context.deadline(Some(TIMEOUT_MAX));
+        while revocation.add(&reply) {
+            part += 1;
+            let deadline = if has_client_deadline { deadline } else { self.context.deadline(None).min(latest) };
+            tokio::time::sleep_until(deadline.min(clock::now() + self.context.node.bulk_pause())).await;
+            // Each part has its own idempotency key, so that a retry reports the same count. The line feed keeps it
+            // distinct from any key that a client can send.
+            let idempotency_key = idempotency_key.as_ref().map(|id| {
+                RequestId::new(caller.scoped_idempotency_key(&format!("{}\n{part}", id.key)), id.fingerprint)
+            });
+            match Box::pin(self.revoke_part(&caller, lease, idempotency_key, deadline)).await {
+                Ok(Some(next)) => reply = next,
+                Ok(None) => break,
+                Err(_) => return Err(WriteError::OutcomeUnknown("a part of the keys is deleted".into()).into()),
+            }
+        }
+        Ok(revocation)
+    }
+
+    /// Deletes more keys of a lease that has ended, or replays that step; `None` if no keys remain.
+    async fn revoke_part(
+        &self,
+        caller: &Caller,
+        lease: LeaseId,
+        mut idempotency_key: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Option<TxnReply>, ServiceError> {
+        let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
+        let mut is_replay = false;
+        if let Some(id) = &mut idempotency_key
+            && let Some(stored) =
+                view.stored_name(&self.context.node.applied_users()?, &caller.principal, id).map_err(ReadError::from)?
+        {
+            id.key = stored;
+            is_replay = true;
+        }
+        let txn = if is_replay {
+            Some(Txn::default())
+        } else {
+            self.context.scan(Some(deadline), move || next_part(&view, lease).map_err(ServiceError::Read)).await?
+        };
+        let Some(txn) = txn else { return Ok(None) };
+        // The caller need not be authorized to read the key that the transaction compares.
+        let operation = Write { txn, bytes: 0, offsite: false, idempotency_key };
+        self.keys.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
     }
 }

@@ -1,8 +1,9 @@
 //! Compaction, replica verification, and hashes of the whole store.
 //!
 //! The hashes are for administrators: the difference of two hashes confirms a guessed value.
-
-mod verify;
+//!
+//! Verification is for administrators too, because its reports name keys. A quarantined node serves it, so that an
+//! operator can follow its repair.
 
 use std::sync::Arc;
 
@@ -10,8 +11,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::context::Context;
 use super::{Freshness, Request, ServiceError};
-use crate::node::ReadError;
-use crate::types::{KeyRange, Revision};
+use crate::clock::Instant;
+use crate::node::{DigestScope, ReadError, ReplicaStatus, ScrubSpeed};
+use crate::state::Digest;
+use crate::types::{KeyRange, NodeId, Revision};
 
 /// A hash is computed in steps of at most this many keys and bytes, so that other scans get their turn.
 const STEP_KEYS: usize = 10_000;
@@ -78,5 +81,34 @@ impl MaintenanceService {
         let Request { caller, deadline, operation: revision } = request;
         self.context.authorize_change(&caller, deadline).await?.compact_once(revision, deadline).await?;
         Ok(self.context.node.revision().max(revision))
+    }
+}
+
+impl MaintenanceService {
+    /// Has other replicas confirm a digest that the caller was authorized to read. `false` if there are none to ask.
+    pub(crate) async fn confirm_digest(
+        &self,
+        scope: DigestScope,
+        digest: &Digest,
+        deadline: Instant,
+    ) -> Result<bool, ServiceError> {
+        Ok(self.context.node.confirm_digest(scope, digest, deadline).await?)
+    }
+
+    /// The members with their names and their status, after starting a scrub on each if a speed is given.
+    pub(crate) async fn verify_replicas(
+        &self,
+        request: Request<Option<ScrubSpeed>>,
+    ) -> Result<Vec<(NodeId, String, Option<ReplicaStatus>)>, ServiceError> {
+        let Request { caller, deadline, operation: start } = request;
+        self.context.node.confirm_permissions_in_quarantine(deadline).await?;
+        self.context.check_admin(&caller)?;
+        if start.is_some() {
+            self.context.check_setup_secret(&caller)?;
+        }
+        let members = self.context.node.verify_replicas(start).await?;
+        // The permission may have been revoked while the members were asked.
+        self.context.check_admin(&caller)?;
+        Ok(members.into_iter().map(|(id, status)| (id, self.context.node.member(id).name, status)).collect())
     }
 }

@@ -1,7 +1,10 @@
-//! Membership, leadership transfer and the format level.
+//! Bootstrap, membership, leadership transfer and the format level.
 //!
 //! Listing and promotion follow the rules that etcd's clients expect. A member that is being removed is no longer
 //! listed. A learner is promoted only if it has caught up.
+//!
+//! A node that waits for a bootstrap has no users yet, so only the setup secret authorizes that request. A node without
+//! one never bootstraps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +14,8 @@ use super::monitoring::MonitoringService;
 use super::{Caller, Freshness, Request, ServiceError};
 use crate::clock::{self, Instant};
 use crate::node::{
-    Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, TransferError, TransferOutcome, TransferPreview,
+    BootstrapStatus, Change, ChangeOptions, ChangeOutcome, MemberError, MemberPatch, NewBootstrap, TransferError,
+    TransferOutcome, TransferPreview,
 };
 use crate::state::Level;
 use crate::types::{DesiredRole, Member, NodeId};
@@ -173,5 +177,27 @@ impl MemberService {
     pub(crate) async fn raise_level(&self, request: Request<Level>) -> Result<Level, ServiceError> {
         let Request { caller, deadline, operation: level } = request;
         Ok(self.context.authorize_change(&caller, deadline).await?.raise_level(level, deadline).await?)
+    }
+}
+
+/// The operations on a node that may wait for a bootstrap.
+pub(crate) struct BootstrapService {
+    pub(super) context: Arc<Context>,
+}
+
+impl BootstrapService {
+    /// It reveals no more than the status of a node that is starting.
+    pub(crate) fn status(&self) -> BootstrapStatus {
+        self.context.node.bootstrap_status()
+    }
+
+    pub(crate) async fn request(&self, request: Request<NewBootstrap>) -> Result<BootstrapStatus, ServiceError> {
+        let Request { caller, deadline, operation } = request;
+        // Any other node refuses the request, and never begins to wait later.
+        if self.status().is_waiting {
+            self.context.check_may_bootstrap(&caller)?;
+        }
+        Box::pin(self.context.node.request_bootstrap(operation, deadline)).await?;
+        Ok(self.status())
     }
 }

@@ -2,8 +2,9 @@
 //!
 //! Administrators manage all of them. Every user can list, create and revoke their own tokens. A token's secret is
 //! returned once.
+//!
+//! A mirror that copies users gets an export of all of them, with their hashes.
 
-mod export;
 mod sessions;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +16,14 @@ use bytes::Bytes;
 use super::access::Authenticator;
 use super::context::Context;
 use super::{Caller, Credentials, Freshness, NewToken, Request, ServiceError, is_supported_bcrypt};
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
+use crate::host;
 use crate::node::Node;
 use crate::state::{
-    ADMIN_ROLE, Denial, KeyScope, KeySpan, Permission, Principal, ScopedGrant, Token, User, UserChange, UserEdit, Users,
+    ADMIN_ROLE, Denial, KeyScope, KeySpan, Permission, Principal, ScopedGrant, Token, User, UserChange, UserEdit,
+    UserExport, Users,
 };
+use crate::types::ClusterId;
 
 /// The shortest password, in characters.
 const PASSWORD_CHARS_MIN: usize = 8;
@@ -148,17 +152,12 @@ pub(crate) struct UserService {
     context: Arc<Context>,
     authenticator: Arc<Authenticator>,
     sessions: sessions::Sessions,
-    exports: export::ExportCache,
+    exports: ExportCache,
 }
 
 impl UserService {
     pub(super) fn new(context: Arc<Context>, authenticator: Arc<Authenticator>) -> Self {
-        Self {
-            context,
-            authenticator,
-            sessions: sessions::Sessions::default(),
-            exports: export::ExportCache::default(),
-        }
+        Self { context, authenticator, sessions: sessions::Sessions::default(), exports: ExportCache::default() }
     }
 
     /// The permissions of all roles of the caller. While authentication is disabled, every caller is an administrator.
@@ -488,5 +487,46 @@ impl UserService {
         self.context.node.catch_up_before_change(deadline).await?;
         self.context.check_known(caller)?;
         Ok(self.context.node.on_behalf_of(caller.principal.clone()))
+    }
+}
+
+/// The last export, and the users that it was made from. Mirrors ask every second, and users rarely change.
+#[derive(Default)]
+struct ExportCache(tokio::sync::Mutex<Option<(Users, Arc<UserExport>)>>);
+
+/// The users of this cluster at one moment.
+pub(crate) struct ExportedUsers {
+    pub(crate) cluster: ClusterId,
+    /// The clusters from which this one copies users, directly or indirectly.
+    pub(crate) copied_from: Vec<ClusterId>,
+    pub(crate) export: Arc<UserExport>,
+}
+
+impl UserService {
+    /// A linearizable read of all users, for an administrator.
+    pub(crate) async fn export(&self, request: Request<()>) -> Result<ExportedUsers, ServiceError> {
+        let node = &self.context.node;
+        let Request { caller, deadline, .. } = request;
+        node.read(Freshness::default().options(deadline)).await?;
+        let users = node.applied_users()?;
+        users.check_admin(&caller.principal, clock::wall())?;
+        // Anyone could read the hashes, and could create an administrator that a mirror would copy.
+        if !users.auth_enabled() {
+            let why = "users are exported only while authentication is enabled; run 'quorate auth enable' there";
+            return Err(Denial::Conflict(why.to_owned()).into());
+        }
+        let mut cached = self.exports.0.lock().await;
+        let unchanged = cached.as_ref().filter(|(known, _)| known.is_copy_of(&users));
+        let export = match unchanged.map(|(_, export)| Arc::clone(export)) {
+            Some(export) => export,
+            None => {
+                let encoded = users.clone();
+                let export = host::blocking(move || Arc::new(UserExport::of(&encoded))).await;
+                export.map_err(|error| ServiceError::Internal(error.to_string()))?
+            }
+        };
+        let copied_from = users.copied_from().to_vec();
+        *cached = Some((users, Arc::clone(&export)));
+        Ok(ExportedUsers { cluster: node.ids_and_term().0, copied_from, export })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A redelivered change has the same id. Events from a listing get new ids, so that a receiver that drops duplicates
 //! does not conclude that a key was deleted. A put that is too large for its sink is sent with a `dataref` instead of
-//! its value; `api::keys::kv::dataref` serves those URLs.
+//! its value; `api::keys::kv` serves those URLs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

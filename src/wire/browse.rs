@@ -1,10 +1,12 @@
-//! JSON types for browsing: a level of the key tree, a key search, the history of a key, and listings of leases and locks.
+//! JSON types for browsing: a level of the key tree, a key search, the history of a key, usage by prefix, listings of
+//! leases and locks, and the syntax check of a value.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::byte_fields::{self, KeyField, NameField, ValueField};
+use super::bytestring;
+use super::bytestring::{KeyField, NameField, ValueField};
 use super::kv::any_of;
 use super::{LeasesReply, Listing, Record};
 use crate::types::Revision;
@@ -38,7 +40,7 @@ pub struct TreePage {
 
 impl TreePage {
     pub(crate) fn new(revision: Revision, items: Vec<Record>, prefixes: &[Bytes], next_cursor: Option<String>) -> Self {
-        let (prefixes, prefixes_base64) = byte_fields::split(prefixes);
+        let (prefixes, prefixes_base64) = bytestring::split(prefixes);
         Self { revision: revision.get(), items, prefixes, prefixes_base64, next_cursor }
     }
 
@@ -47,7 +49,7 @@ impl TreePage {
     /// # Errors
     /// An entry of `prefixes_base64` is not base64.
     pub fn prefix_bytes(&self) -> Result<Vec<Bytes>, String> {
-        byte_fields::join(&self.prefixes, &self.prefixes_base64)
+        bytestring::join(&self.prefixes, &self.prefixes_base64)
     }
 }
 
@@ -182,7 +184,7 @@ pub struct LeaseDetails {
 impl LeaseDetails {
     /// The fields `keys` and `keys_base64`.
     pub(crate) fn split_keys(keys: &[Bytes]) -> (Vec<String>, Vec<String>) {
-        byte_fields::split(keys)
+        bytestring::split(keys)
     }
 }
 
@@ -238,4 +240,75 @@ pub struct LockClaim {
     pub ttl_seconds: u64,
     /// The remaining time of the lease in whole seconds; `null` if the leader did not report it.
     pub remaining_seconds: Option<u64>,
+}
+
+/// The sums over one part of the keys or of the history. Add up the groups of all pages by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UsagePage {
+    /// About the 500 largest groups of this part.
+    pub groups: Vec<UsageGroup>,
+    /// The sum of this part, including the groups that were left out.
+    pub total: UsageTotal,
+    /// Whether the sums of groups over several pages are only lower bounds. Never for stored bytes.
+    pub approximate: bool,
+    /// Whether writes in the window may be missing because they are compacted.
+    pub compacted: bool,
+    /// When the counted writes begin; `null` if they begin with the history, and for stored bytes.
+    pub since_unix_ms: Option<u64>,
+    /// The cursor of the next page; `null` on the last page.
+    pub next_cursor: Option<String>,
+}
+
+/// The usage of a prefix or of one key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UsageGroup {
+    /// The whole prefix or key.
+    #[serde(flatten, serialize_with = "NameField::write", deserialize_with = "NameField::read")]
+    #[schema(value_type = NameField)]
+    pub name: Bytes,
+    /// Whether the name is a key instead of a prefix.
+    pub is_key: bool,
+    /// Its usage.
+    #[serde(flatten)]
+    pub sum: UsageTotal,
+}
+
+/// A sum of keys or of writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct UsageTotal {
+    /// The number of keys, or of puts and deletes.
+    pub count: u64,
+    /// The bytes of their keys and values.
+    pub bytes: u64,
+    /// How many of the writes are deletes.
+    pub deletes: u64,
+}
+
+impl UsageTotal {
+    pub(crate) fn include(&mut self, other: Self) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+        self.deletes += other.deletes;
+    }
+}
+
+/// The result of a syntax check.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct SyntaxReply {
+    /// `null` if the text is valid.
+    pub(crate) error: Option<SyntaxErrorInfo>,
+}
+
+/// Where and why a text does not parse.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct SyntaxErrorInfo {
+    /// The line, from 1.
+    pub(crate) line: usize,
+    /// The column in characters, from 1.
+    pub(crate) column: usize,
+    /// The cause. Its wording may change between releases.
+    pub(crate) message: String,
 }

@@ -1,6 +1,9 @@
 //! Byte strings in JSON: a plain string if they are UTF-8, and base64 in `<name>_base64` otherwise.
 //!
 //! [`take`] returns the bytes that [`put`] wrote. It is an error to give both fields, or neither for a required value.
+//!
+//! A derived type flattens such a pair of fields. Each `…Field` type here is both their schema, and the functions for
+//! `serialize_with` and `deserialize_with`.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD as ALPHABET;
@@ -8,6 +11,8 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use serde::de::{Deserializer, Error as _, Unexpected, Visitor};
 use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serializer};
+use utoipa::ToSchema;
 
 use super::size::Encoding;
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -118,4 +123,80 @@ pub(super) fn number_if_any<'de, D: Deserializer<'de>>(from: D) -> Result<Option
         Ok(value) => Ok(Some(value)),
         Err(error) => Err(D::Error::custom(error)),
     }
+}
+
+macro_rules! required_field {
+    ($type:ident, $names:ident, $plain:ident, $base64:ident) => {
+        /// A byte string. Exactly one of the two fields is present.
+        #[derive(Deserialize, ToSchema)]
+        pub(super) struct $type {
+            /// The bytes, if they are UTF-8.
+            $plain: Option<String>,
+            /// The bytes in base64, if they are not UTF-8.
+            $base64: Option<String>,
+        }
+
+        impl $type {
+            pub(super) fn write<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+                let mut out = to.serialize_struct(stringify!($type), 1)?;
+                put(&mut out, $names, bytes)?;
+                out.end()
+            }
+
+            pub(super) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+                let fields = Self::deserialize(from)?;
+                need($names, fields.$plain, fields.$base64).map_err(D::Error::custom)
+            }
+        }
+    };
+}
+
+required_field!(KeyField, KEY, key, key_base64);
+required_field!(NameField, NAME, name, name_base64);
+required_field!(PrefixField, PREFIX, prefix, prefix_base64);
+
+/// A value. Both fields are absent if it was left out.
+#[derive(Deserialize, ToSchema)]
+pub(super) struct ValueField {
+    /// The value, if it is UTF-8.
+    value: Option<String>,
+    /// The value in base64, if it is not UTF-8.
+    value_base64: Option<String>,
+}
+
+impl ValueField {
+    pub(super) fn write<S: Serializer>(value: &Option<Bytes>, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("ValueField", 1)?;
+        if let Some(value) = value {
+            put(&mut out, VALUE, value)?;
+        }
+        out.end()
+    }
+
+    pub(super) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Bytes>, D::Error> {
+        let fields = Self::deserialize(from)?;
+        take(VALUE, fields.value, fields.value_base64).map_err(D::Error::custom)
+    }
+}
+
+/// Splits byte strings into those that are UTF-8, and the others in base64.
+pub(super) fn split(all: &[Bytes]) -> (Vec<String>, Vec<String>) {
+    let mut texts = Vec::new();
+    let mut others = Vec::new();
+    for bytes in all {
+        match std::str::from_utf8(bytes) {
+            Ok(text) => texts.push(text.to_owned()),
+            Err(_) => others.push(base64(bytes)),
+        }
+    }
+    (texts, others)
+}
+
+/// The byte strings that [`split`] was given, in ascending order.
+pub(super) fn join(texts: &[String], others: &[String]) -> Result<Vec<Bytes>, String> {
+    let decoded = others.iter().map(|text| need(PREFIX, None, Some(text.clone())));
+    let mut all =
+        texts.iter().map(|text| Ok(Bytes::from(text.clone()))).chain(decoded).collect::<Result<Vec<_>, _>>()?;
+    all.sort_unstable();
+    Ok(all)
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::byte_fields::{KeyField, PrefixField};
+use super::bytestring::{KeyField, PrefixField};
 
 /// One page of past changes, newest first.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]

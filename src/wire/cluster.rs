@@ -1,6 +1,10 @@
-//! JSON types for node and cluster status, leadership, the format level and compaction. Unknown values are `null`.
+//! JSON types for the status, settings and events of a node and its cluster, leadership, the format level and
+//! compaction. Unknown values are `null`.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::backups::AlarmInfo;
@@ -346,4 +350,46 @@ impl QuorumInfo {
         let reachable = count(&|voter| voter.reachable);
         Self { voters: all, needed, reachable, spare: reachable.saturating_sub(needed) }
     }
+}
+
+/// The recent events of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterEventsReply {
+    /// Newest first.
+    pub events: Vec<ClusterEventInfo>,
+    /// The members that did not respond, or run a version without events. Their latest events may be missing.
+    pub silent: Vec<String>,
+}
+
+/// An event of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterEventInfo {
+    /// When it happened, by the clock of `node`.
+    pub time_unix_ms: u64,
+    /// `leader_elected`, `member_added`, `member_changed`, `member_removed`, `node_started`, `alarm_raised` or
+    /// `alarm_cleared`. Later versions may add kinds.
+    pub kind: String,
+    /// The name of the alarm that was raised or cleared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alarm: Option<String>,
+    /// The member's name, or the subject of the alarm.
+    pub subject: String,
+    /// A description for people.
+    pub detail: String,
+    /// The name of the member that recorded it.
+    pub node: String,
+}
+
+/// The settings that a node runs with.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SettingsReply {
+    /// Each setting by its key in the configuration file; `null` if it is not set and has no fixed default. Empty for a
+    /// node that is embedded in another program.
+    #[schema(value_type = Object)]
+    pub settings: BTreeMap<String, Value>,
+    /// etcd's data directory, if the node was migrated in place, and etcd can still start there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unretired_etcd_dir: Option<String>,
 }

@@ -1,4 +1,7 @@
-//! JSON types of `/v1/cluster/members`: requests to add or change a member, and their effect on the quorum.
+//! JSON types of the requests that bootstrap a cluster, or add or change a member or the witness, and of their effect
+//! on the quorum.
+
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -97,4 +100,77 @@ pub struct ZoneReport {
     pub learners: u64,
     /// Whether the voters elsewhere are a quorum without it.
     pub may_fail: bool,
+}
+
+/// The request that every initial member must accept.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct BootstrapRequest {
+    /// The name and the advertised peer address of each initial member, including this node.
+    pub(crate) members: BTreeMap<String, String>,
+    /// Bootstrap even if a configured archive holds a cluster, or can't be read.
+    #[serde(default)]
+    pub(crate) ignore_archive: bool,
+    /// Bootstrap even if one of the node's `peers` is silent, and the members are no majority of them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ignore_silent_peers: bool,
+}
+
+/// Whether a node waits for a bootstrap.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub(crate) struct BootstrapReply {
+    /// Its name.
+    pub(crate) name: String,
+    /// Its advertised peer address.
+    pub(crate) peer_addr: String,
+    /// Whether it has the setting `peers`, and is neither a member of a bootstrapped cluster nor rejoining one.
+    pub(crate) waiting: bool,
+    /// The initial members of the request that it has accepted; empty before a request, and after the bootstrap.
+    pub(crate) members: BTreeMap<String, String>,
+    /// What it waits for.
+    pub(crate) reason: Option<String>,
+}
+
+/// A bucket or shared directory to add as the witness.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct AddWitnessRequest {
+    /// `s3://BUCKET/PREFIX`, `az://CONTAINER/PREFIX`, `gs://BUCKET/PREFIX` or `file:///FOLDER`.
+    pub url: String,
+    /// Options of the store that hold no secret, as for a backup target.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub options: BTreeMap<String, String>,
+    /// A file with credentials on each member. It must be in the members' `backup_declare_allow`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials_file: Option<String>,
+    /// The id of the witness that this one replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "super::bytestring::number_if_any")]
+    pub replaces: Option<u64>,
+}
+
+impl AddWitnessRequest {
+    /// A witness that the members reach with the credentials in their environment.
+    #[must_use]
+    pub fn new(url: impl Into<String>) -> Self {
+        Self { url: url.into(), ..Self::default() }
+    }
+}
+
+/// The status of the witness.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct WitnessInfo {
+    /// Its id, with which it is removed or replaced.
+    pub id: u64,
+    /// The URL of its store; `null` without the admin permission.
+    pub url: Option<String>,
+    /// Whether writes may be stored only on `replicas`.
+    pub engaged: bool,
+    /// Whether `engaged` and `replicas` may be outdated, because neither a quorum nor the store responds.
+    pub stale: bool,
+    /// While it is engaged, the ids of the members that have all acknowledged writes.
+    pub replicas: Vec<u64>,
+    /// The ids of the responding voters that can't use its store.
+    pub unreachable_from: Vec<u64>,
 }

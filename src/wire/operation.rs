@@ -1,4 +1,4 @@
-//! JSON types of the operations in a transaction.
+//! JSON types of a transaction and its operations. Its comparisons are in `compare`.
 //!
 //! An operation with further options has the same JSON name, and a Rust type of its own.
 
@@ -14,7 +14,8 @@ use utoipa::{PartialSchema, ToSchema};
 use super::bytestring::{self, KEY, VALUE, number_if_any};
 use super::kv::schema_of;
 use super::lease_id::{self, RequestedId};
-use super::{Selector, TxnRequest};
+use super::{Compare, Selector};
+use crate::codec::text;
 
 /// One operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize)]
@@ -484,5 +485,35 @@ impl Serialize for TxnDeleteWithPrev {
         self.selector.put(&mut out)?;
         out.serialize_field("prev", &true)?;
         out.end()
+    }
+}
+
+/// A transaction: comparisons, and the operations to run if all of them hold or not.
+#[derive(Debug, Clone, Default, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct TxnRequest {
+    /// All must hold for `success`. At most 1,024, including those of nested transactions.
+    #[serde(default)]
+    pub compare: Vec<Compare>,
+    /// Run in order if all comparisons hold, or if there are none. At most 1,024, including nested ones.
+    #[serde(default)]
+    pub success: Vec<TxnOp>,
+    /// Run in order if a comparison fails. At most 1,024, including nested ones.
+    #[serde(default)]
+    pub failure: Vec<TxnOp>,
+}
+
+impl TxnRequest {
+    /// Parses a transaction from a request body or a file, which may have a byte order mark.
+    ///
+    /// # Errors
+    /// A message that says what is wrong, and where.
+    pub fn from_json(body: &[u8]) -> Result<Self, String> {
+        let text = text::read(body).map_err(|error| error.to_string())?;
+        // serde would also accept an array of the fields in order, but the API allows only an object.
+        if text.trim_ascii_start().starts_with('[') {
+            return Err("expected an object at line 1 column 1".to_owned());
+        }
+        serde_json::from_str(&text).map_err(|error| error.to_string())
     }
 }

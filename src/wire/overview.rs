@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
-use super::byte_fields::PrefixField;
+use super::bytestring::PrefixField;
 use super::kv::any_of;
 use super::{
     ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::byte_fields::PrefixField;
+use super::bytestring::PrefixField;
 
 /// A quota and its usage. The prefix is empty for the whole store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -22,7 +22,6 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/storage/ engine sled spill value_files values",
     "src/sync/ paging runner source source_faults switchover",
     "src/transport/ pipe tcp",
-    "src/wire/ operation txn",
 ];
 
 type Imports<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;

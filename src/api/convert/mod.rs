@@ -3,15 +3,9 @@
 //! They are here so that `wire`, which the client uses, does not depend on the server. All are `impl` blocks, so there
 //! is nothing to import. `sync` also calls those for records, changes and sync declarations.
 
-mod backups;
 mod cluster;
-mod members;
-mod permissions;
 mod records;
-mod series;
 mod syncs;
 #[cfg(test)]
 mod tests;
 mod txn;
-mod verify;
-mod witness;

@@ -1,5 +1,4 @@
 //! The handlers for leases, locks and elections.
 
 pub(super) mod leases;
-pub(super) mod lock_list;
 pub(super) mod locks;

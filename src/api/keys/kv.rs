@@ -1,27 +1,30 @@
 //! Handlers for single keys and range deletes.
 //!
 //! A write with a precondition is one transaction, decided when it is applied. Values are not copied.
-
-mod dataref;
+//!
+//! A feed puts a URL with `dataref` in an event whose value is too large for its sink. Such a read returns the value
+//! written at a compacted revision as long as the store still has it. With `dataref=data`, the response is the `data`
+//! of the event.
 
 use std::time::Duration;
 
 use http::header::{self, HeaderName, HeaderValue};
 use http::{HeaderMap, Method};
 
-use self::dataref::Dataref;
 use crate::api::coordination::leases;
 use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
 use crate::api::request::call::{DURABILITY, only};
-use crate::api::request::etag::{Form, etag};
 use crate::api::request::freshness;
 use crate::api::request::path::key_of;
+use crate::api::request::precondition::{Form, etag};
 use crate::api::request::precondition::{GuardedWrite, Precondition, ReadVerdict};
-use crate::service::is_counted;
+use crate::api::request::query::shown;
+use crate::node::ReadError;
+use crate::service::{Freshness, ServiceError, is_counted};
 use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
-use crate::types::LeaseId;
-use crate::wire::{DeleteReply, PutReply, RawBytes, Record, Selector};
+use crate::types::{Key, LeaseId};
+use crate::wire::{DeleteReply, PutReply, RawBytes, Record, Selector, WatchEvent};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("quorate-create-revision");
 const VERSION: HeaderName = HeaderName::from_static("quorate-version");
@@ -79,7 +82,7 @@ pub(in crate::api) async fn get_key(api: &Api, call: &mut Call) -> Result<Respon
     };
     let precondition = Precondition::parse(call.headers())?;
     let record = if dataref.is_some() {
-        Box::pin(dataref::read(api, call, &key, freshness)).await?
+        Box::pin(read(api, call, &key, freshness)).await?
     } else {
         let deadline = call.deadline(api)?;
         let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
@@ -93,7 +96,7 @@ pub(in crate::api) async fn get_key(api: &Api, call: &mut Call) -> Result<Respon
     if verdict == ReadVerdict::Answer
         && let Some(Dataref::Data { key }) = dataref
     {
-        return Box::pin(dataref::data_response(api, call, record, key)).await;
+        return Box::pin(data_response(api, call, record, key)).await;
     }
     let mut response = match verdict {
         ReadVerdict::Answer if form == Form::Record && record.value.len() > ENCODE_INLINE_BYTES_MAX => {
@@ -337,6 +340,71 @@ fn unexpected(reply: &OpReply) -> Failure {
         OpReply::Granted { .. } | OpReply::Revoked { .. } => "lease",
     };
     HttpError::InternalInWrite(format!("the response belongs to another operation: {kind}")).into()
+}
+
+/// What a `dataref` URL asks for.
+enum Dataref {
+    /// The same response as a plain read.
+    Value,
+    /// The `data` field of the feed's event. `key` is the key's name in the event, if the feed renamed it.
+    Data { key: Option<Bytes> },
+}
+
+impl Dataref {
+    /// Reads the parameters `dataref` and `as`; `None` for a plain read.
+    fn parse(query: &Query<'_>) -> Result<Option<Self>, Invalid> {
+        match (query.bytes("dataref"), query.bytes("as")) {
+            (None, None) => Ok(None),
+            (Some(b"value"), None) => Ok(Some(Self::Value)),
+            (Some(b"data"), key) => Ok(Some(Self::Data { key: key.map(Bytes::copy_from_slice) })),
+            (None | Some(b"value"), Some(_)) => {
+                Err(Invalid::request("the query parameter \"as\" is allowed only with dataref=data"))
+            }
+            (Some(other), _) => Err(Invalid::request(format!(
+                "the query parameter \"dataref\" is \"{}\"; it must be value or data",
+                shown(other)
+            ))),
+        }
+    }
+}
+
+/// Reads a key at a revision. If the revision is compacted, returns the record written at it, if that still exists.
+async fn read(api: &Api, call: &mut Call, key: &Key, freshness: Freshness) -> Result<Option<state::Record>, Failure> {
+    let deadline = call.deadline(api)?;
+    let get = |view| api.service().keys.get(view, key.clone(), deadline);
+    let (oldest, compacted) = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
+        Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { oldest, .. }))) => (oldest, error),
+        view => return Ok(get(view?).await?),
+    };
+    // A record that survived compaction is visible at the oldest readable revision. If another compaction removes that
+    // revision meanwhile, read the newest one.
+    for at_revision in [Some(oldest), None] {
+        let view = match call.read(api, Freshness { at_revision, ..freshness }, Some(KeySpan::one(key.as_ref()))).await
+        {
+            Err(Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => continue,
+            view => view?,
+        };
+        // Accept only the record written at the event's revision. After a restore to an earlier point, the key may have
+        // an older value.
+        let record = get(view).await?;
+        let record = record.filter(|record| Some(record.meta.mod_revision) == freshness.at_revision);
+        return record.map(Some).ok_or(compacted);
+    }
+    Err(compacted)
+}
+
+/// The response with the `data` of the put event of a record.
+async fn data_response(
+    api: &Api,
+    call: &mut Call,
+    record: state::Record,
+    key: Option<Bytes>,
+) -> Result<Response, Failure> {
+    // The value stays in memory while the request waits for a blocking thread, so reserve memory now.
+    call.budget(api).require(2 * record.value.len())?;
+    let record = Record::from_state(record, false);
+    let record = Record { key: key.unwrap_or(record.key), ..record };
+    scanned_json(api, call, move |budget| encode(budget, &WatchEvent::Put { record, prev: None })).await
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
-//! Handlers for node and cluster status, leadership transfer and the format level.
+//! Handlers for the status, settings and events of a node and its cluster, leadership transfer and the format level.
 //!
 //! `GET /v1/status` never waits for a disk or another node. `GET /v1/cluster` waits for other nodes only briefly.
 
 use crate::api::prelude::*;
+use crate::node::ClusterEvent;
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{
-    AnyTransferReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply, LevelRequest, StatusReply, TransferPreview,
+    AnyTransferReply, ClusterEventInfo, ClusterEventsReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply,
+    LevelRequest, SettingsReply, StatusReply, TransferPreview,
 };
 
 /// An example body, for error messages.
@@ -80,6 +82,42 @@ pub(in crate::api) async fn post_level(api: &Api, call: &mut Call, body: Body) -
     let parsed: LevelRequest = body::read_json(api, call, body, "{\"level\": 12}").await?;
     let level = api.service().members.raise_level(call.request(api, Level::new(parsed.level))?).await?;
     json(StatusCode::OK, &LevelReply { level: level.get() })
+}
+
+/// List recent elections, membership changes and alarms
+///
+/// Returns the last 200 events of alarms and the last 200 others. The members keep them in memory and copy them from
+/// each other, so they are lost if all members are down at once. The request needs no leader.
+#[utoipa::path(get, path = "/v1/cluster/events", tag = "cluster", responses(
+    NotReady,
+    (status = 200, description = "the events, newest first", body = ClusterEventsReply),
+))]
+pub(in crate::api) async fn list_events(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let (events, silent) = api.service().monitoring.events(&call.caller).await?;
+    let info = |ClusterEvent { at, node, kind, alarm, subject, detail }| ClusterEventInfo {
+        time_unix_ms: at.get(),
+        kind,
+        alarm,
+        subject,
+        detail,
+        node,
+    };
+    json(StatusCode::OK, &ClusterEventsReply { events: events.into_iter().map(info).collect(), silent })
+}
+
+/// Get the settings of this node
+///
+/// Returns the settings that the node was started with, including defaults. Secrets are shown as `***`. The node needs no
+/// quorum to respond.
+#[utoipa::path(get, path = "/v1/settings", tag = "cluster", responses(
+    (status = 200, description = "this node's settings", body = SettingsReply),
+    (status = 503, description = "not_ready: the node does not know yet whether authentication is enabled"),
+))]
+pub(in crate::api) async fn get_settings(api: &Api, call: &Call) -> Result<Response, Failure> {
+    call.query(&[])?;
+    let (settings, unretired_etcd_dir) = api.service().monitoring.settings(&call.caller).await?;
+    json(StatusCode::OK, &SettingsReply { settings, unretired_etcd_dir })
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The handlers that report the status of a node and of its cluster.
 
 pub(super) mod cluster;
-pub(super) mod events;
 pub(super) mod ops;
 pub(super) mod probes;
 pub(super) mod series;

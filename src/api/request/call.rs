@@ -14,8 +14,8 @@ use http::{Method, StatusCode};
 use http_body::Body as _;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::etag::{Form, etag};
 use super::freshness;
+use super::precondition::{Form, etag};
 use super::query::{Query, shown};
 use crate::api::context::Api;
 use crate::api::response::problem::{Failure, HttpError};

@@ -6,7 +6,6 @@
 
 mod database;
 mod differences;
-mod history;
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -11,8 +11,8 @@ use bytes::{Buf, Bytes};
 use http_body::{Frame, SizeHint};
 use tokio::sync::oneshot;
 
+use crate::listener::http2;
 use crate::listener::http2::OpenRequest;
-use crate::listener::streams;
 use crate::net::{ActiveRequest, Activity, Unsent};
 
 /// Smaller frames do not count against the memory for responses, so dropping them would free none.
@@ -44,7 +44,7 @@ impl TrackedBody {
         if data.len() <= UNTRACKED_BYTES_MAX {
             return TrackedData { data, unsent: None, _sending: None, _slot: self.slot.clone() };
         }
-        let reset = streams::reset_token();
+        let reset = http2::reset_token();
         let (sender, receiver) = reset.is_some().then(oneshot::channel).unzip();
         self.sending = receiver;
         let unsent = Some(self.activity.track(reset));

@@ -1,16 +1,26 @@
-//! Searches the audit logs of all members, and merges their records, newest first.
+//! Reads audit logs for administrators: downloads this node's, and searches those of all members, newest record first.
 //!
 //! For each page, every member examines a bounded part of its log. The page ends as soon as one member's part is used
 //! up, so no later page has a newer record, as far as the members' clocks agree.
+//!
+//! Several pages of such a search find the requests that created given revisions.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::io;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::AuditService;
-use crate::audit::{AuditFilter, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, SearchPosition};
-use crate::service::{Request, ServiceError};
-use crate::types::NodeId;
+use crate::audit::{
+    AuditFilter, AuditLog, AuditMatch, AuditMatches, MATCHED_BYTES_MAX, ReadPosition, Record, SearchPosition,
+};
+use crate::clock;
+use crate::node::{Node, ReadError};
+use crate::service::audit_trail::created_by;
+use crate::service::{Caller, Freshness, Permit, Request, ServiceError};
+use crate::types::units::parse_time;
+use crate::types::{NodeId, Revision};
 
 /// Where a search continues.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -100,6 +110,102 @@ impl AuditService {
         page.silent = silent.iter().map(|id| self.context.node.member(*id).name).collect();
         page.rest.silent = silent;
         Ok(page)
+    }
+}
+
+/// How far the time of a record may be from that of its revision, in milliseconds: latency and clock skew.
+const SLACK_MS: u64 = 15_000;
+
+/// One request makes at most this many search steps, of this many records each.
+const STEPS_MAX: usize = 16;
+const STEP_RECORDS: usize = 1_000;
+
+/// The state of a search.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WriterSearch {
+    /// The revisions whose records may still be found. Empty once the search is complete.
+    pub(crate) revisions: Vec<Revision>,
+    pub(crate) from: Option<AuditCursor>,
+}
+
+/// The result of one request of a search.
+pub(crate) struct WriterMatches {
+    pub(crate) records: Vec<(Revision, Record)>,
+    /// The names of the members that did not respond.
+    pub(crate) silent: Vec<String>,
+    pub(crate) rest: WriterSearch,
+}
+
+fn unix_ms(record: &Record) -> Option<u64> {
+    parse_time(&record.time).ok().map(|time| time.get())
+}
+
+impl AuditService {
+    /// Continues a search.
+    pub(crate) async fn writers(&self, request: Request<WriterSearch>) -> Result<WriterMatches, ServiceError> {
+        let Request { caller, deadline, operation: WriterSearch { mut revisions, mut from } } = request;
+        self.context.authorize_export(&caller, deadline).await?;
+        let view = self.context.node.read(Freshness::default().options(deadline)).await?.view;
+        let since = |revision: &Revision| view.time_of(*revision).earliest.map(|at| at.get().saturating_sub(SLACK_MS));
+        let until = |revision: &Revision| view.time_of(*revision).latest.map(|at| at.get().saturating_add(SLACK_MS));
+        let mut found = Vec::new();
+        let halfway = deadline - deadline.saturating_duration_since(clock::now()) / 2;
+        let mut silent = Vec::new();
+        for _ in 0..STEPS_MAX {
+            // The window shrinks with each step, so members do not send the records between two distant revisions.
+            let since_ms = revisions.iter().min().and_then(since);
+            let until_ms = revisions.iter().max().and_then(until);
+            let filter = AuditFilter { since_ms, until_ms, ..AuditFilter::default() };
+            let operation = AuditSearch { filter, limit: STEP_RECORDS, from: from.take() };
+            let page = self.search(Request { caller: caller.clone(), deadline, operation }).await?;
+            let mut reached = None;
+            for record in page.lines.iter().filter_map(|line| serde_json::from_str::<Record>(line).ok()) {
+                let created = created_by(&record);
+                let matched = revisions.extract_if(.., |revision| created.contains(&revision.get()));
+                found.extend(matched.map(|revision| (revision, record.clone())));
+                reached = unix_ms(&record);
+            }
+            let has_more = !page.rest.positions.is_empty();
+            revisions.retain(|revision| has_more && (reached.is_none() || since(revision) <= reached));
+            from = Some(page.rest);
+            silent = page.silent;
+            if revisions.is_empty() || clock::now() >= halfway {
+                break;
+            }
+        }
+        Ok(WriterMatches { records: found, silent, rest: WriterSearch { revisions, from } })
+    }
+}
+
+/// Reads the audit log page by page, for as long as its caller is an administrator.
+pub(crate) struct AuditReader {
+    node: Node,
+    caller: Caller,
+    log: AuditLog,
+    next: ReadPosition,
+    _permit: Permit,
+}
+
+impl AuditReader {
+    /// The next page and the reader for the rest; `None` at the end.
+    pub(crate) async fn next_page(self) -> io::Result<Option<(Bytes, Self)>> {
+        let (page, next) = self.log.page(self.next).await?;
+        self.node.check_permissions_current().map_err(io::Error::other)?;
+        self.node.users().check_admin(&self.caller.principal, clock::wall()).map_err(io::Error::other)?;
+        Ok((!page.is_empty()).then_some((page, Self { next, ..self })))
+    }
+}
+
+impl AuditService {
+    /// Opens this node's audit log after the record with this sequence number.
+    pub(crate) async fn read_audit_log(&self, request: Request<u64>) -> Result<AuditReader, ServiceError> {
+        let Request { caller, deadline, operation: after } = request;
+        self.context.authorize_export(&caller, deadline).await?;
+        let permit = self.context.admission.streams.enter(1)?;
+        let log = self.auditor.as_ref().ok_or_else(|| ReadError::NotReady("it keeps no audit log".into()))?.log.clone();
+        let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
+        let next = log.position_after(after).await.map_err(unreadable)?;
+        Ok(AuditReader { node: self.context.node.clone(), caller, log, next, _permit: permit })
     }
 }
 

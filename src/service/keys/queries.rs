@@ -1,4 +1,4 @@
-//! Queries and read-only transactions on a pinned view, and the memory for the responses of transactions.
+//! Queries, past changes and read-only transactions on a pinned view, and the memory for the responses of transactions.
 //!
 //! Queries never go through the log, and have no limit on the number of keys. They are limited by their deadline and by
 //! memory ([`ResponseBudget`]). A read of a few cached keys runs on the serving thread, and any other on a blocking
@@ -12,11 +12,11 @@ use crate::host::{self, page_cache};
 use crate::node::{Consistency, ReadError, WriteError};
 use crate::service::{Caller, Freshness, Request, ResponseBudget, ServiceError};
 use crate::state::{
-    INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, Permission, Principal, Query, QueryBudget, QueryError,
-    QueryResult, Record, Rejection, SizeLimits, StateView, TXN_REPLY_BYTES_MAX, Txn, TxnReply, ViewError,
-    put_replies_bytes,
+    ChangePosition, INLINE_COST_MAX, KeySpan, LARGE_REPLY_BYTES_MAX, PastChange, Permission, Principal, Query,
+    QueryBudget, QueryError, QueryResult, Record, Rejection, SizeLimits, StateView, TXN_REPLY_BYTES_MAX, Txn, TxnReply,
+    Users, ViewError, put_replies_bytes,
 };
-use crate::types::{Key, Revision, Selector};
+use crate::types::{Key, KeyRange, Revision, Selector};
 
 /// The most memory for the result of one request. gRPC cannot carry a message of more than twice this size.
 const RESULT_BYTES_MAX: usize = 1024 * 1024 * 1024;
@@ -266,5 +266,45 @@ pub(super) fn read_error(error: QueryError) -> ServiceError {
         QueryError::Storage(error) => ReadError::Storage(error).into(),
         QueryError::OverBudget => ServiceError::DeadlinePassed,
         QueryError::NotReadOnly => ServiceError::Internal(error.to_string()),
+    }
+}
+
+/// The history of a range, as one caller may see it.
+pub(crate) struct ReadableChanges {
+    pub(crate) view: StateView,
+    range: KeyRange,
+    /// `None` if the caller is authorized to read the whole range.
+    restriction: Option<(Users, Principal)>,
+}
+
+impl ReadableChanges {
+    /// As [`StateView::past_changes`], but `accept` gets only readable keys. Blocks on the disk.
+    pub(crate) fn search(
+        &self,
+        after: Revision,
+        from: ChangePosition,
+        mut accept: impl FnMut(&PastChange) -> bool,
+    ) -> Result<Option<ChangePosition>, ReadError> {
+        let is_hidden = |key: &[u8]| {
+            let restriction = self.restriction.as_ref();
+            restriction.is_some_and(|(users, caller)| users.check(caller, Permission::Read, KeySpan::one(key)).is_err())
+        };
+        Ok(self.view.past_changes(&self.range, after, from, |change| is_hidden(&change.key) || accept(change))?)
+    }
+}
+
+impl KeyService {
+    /// The history of a range up to now. The caller must be authorized to read some part of the range.
+    pub(crate) async fn changes(&self, request: Request<KeyRange>) -> Result<ReadableChanges, ServiceError> {
+        let Request { caller, deadline, operation: range } = request;
+        let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
+        let view = self.context.read(read, None).await?.view;
+        let users = self.context.node.users();
+        let restriction = match self.context.check(&caller, &[Permission::Read], (&range).into()) {
+            Ok(()) => None,
+            Err(_) if users.may_read_part_of(&caller.principal, &range) => Some((users, caller.principal)),
+            Err(error) => return Err(error),
+        };
+        Ok(ReadableChanges { view, range, restriction })
     }
 }

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Claim, HeldLock, LockError, LockService, Position, STEP_TIMEOUT, created_at, position, read_failed};
 use crate::clock;
-use crate::node::{ReadError, WriteError};
+use crate::node::WriteError;
 use crate::service::{Caller, Freshness, ServiceError};
 use crate::state::{Denial, Rejection, Txn, TxnOp};
 use crate::types::Selector;

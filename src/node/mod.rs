@@ -75,7 +75,7 @@ pub use lifecycle::config::{NodeConfig, Origin};
 pub(crate) use lifecycle::etcd_origin::{EtcdMember, EtcdOrigin};
 pub(crate) use lifecycle::recover::PendingRecovery;
 pub use lifecycle::recover::{NewCluster, RecoverError, RecoverOptions, RecoverySource, Survivor, UnfinishedRecovery};
-pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster, state_at};
+pub use lifecycle::restore::{BuildMemory, Restorable, RestoreDirectory, RestoreError, RestoredCluster};
 pub(crate) use lifecycle::restore::{
     BuiltRestore, ClusterBuilder, OverlappedRestore, access_at, state_of_snapshot, unchecked_state_at,
 };

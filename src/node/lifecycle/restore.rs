@@ -139,42 +139,25 @@ impl RestoreDirectory {
         self.0.path().join(RESTORE_STAGE)
     }
 
-    /// Creates the cluster, with `member` as its only member. `on_progress` receives the number of log bytes applied.
-    /// The time grows with the size of the data.
+    /// Creates the cluster, with `member` as its only member. The time grows with the size of the data.
     ///
     /// # Errors
     /// [`RestoreError`]; the downloads are kept. With [`RestoreError::Directory`] the new data may be complete; open
     /// the directory again to find out.
     pub async fn restore(
         self,
-        staged: StagedFiles,
-        target: RestorePoint,
-        member: Member,
-        raise: RevisionBump,
-        on_progress: impl Fn(usize) + Send + 'static,
-    ) -> Result<RestoredCluster, RestoreError> {
-        self.restore_within(BuildMemory::AMPLE, staged, target, member, raise, on_progress).await
-    }
-
-    /// As [`Self::restore`], within a memory budget.
-    ///
-    /// # Errors
-    /// [`RestoreError`].
-    pub async fn restore_within(
-        self,
         memory: BuildMemory,
         staged: StagedFiles,
         target: RestorePoint,
         member: Member,
         raise: RevisionBump,
-        on_progress: impl Fn(usize) + Send + 'static,
     ) -> Result<RestoredCluster, RestoreError> {
         let request = Request::new(staged.cluster, target, &member.name);
         let founder = InitialMember { cluster: another_cluster(staged.cluster), id: FIRST_ID, member };
         let preparation = swap::begin(self.0.path())?;
         let member_dir = preparation.path();
         let made = async {
-            let (state, reached, mismatches) = build_state(memory, staged, target, &member_dir, on_progress).await?;
+            let (state, reached, mismatches) = build_state(memory, staged, target, &member_dir, |_| ()).await?;
             mismatches.check()?;
             Ok((state.finish(Term::default(), &founder, raise, &member_dir, LogConfig::default()).await?, reached))
         };
@@ -298,23 +281,8 @@ async fn build_state(
     Ok((RecoveredState::new(machine, draft), reached, mismatches))
 }
 
-/// Builds the state at a point of the archive, in a new store under `folder`. `on_progress` receives the number of log
-/// bytes applied. Blocks on the disk for a time that grows with the size of the data.
-///
-/// # Errors
-/// [`RestoreError`].
-pub fn state_at(
-    staged: &StagedFiles,
-    target: RestorePoint,
-    folder: &Path,
-    on_progress: impl Fn(usize),
-) -> Result<(StateMachine, ReplaySummary), RestoreError> {
-    let (machine, _, reached, mismatches) = build(BuildMemory::AMPLE, staged, target, folder, None, on_progress)?;
-    mismatches.check()?;
-    Ok((machine, reached))
-}
-
-/// Like [`state_at`], but returns state hash mismatches instead of failing on them.
+/// Builds the state at a point of the archive, in a new store under `folder`. Returns state hash mismatches instead of
+/// failing on them. Blocks on the disk for a time that grows with the size of the data.
 pub(crate) fn unchecked_state_at(
     staged: &StagedFiles,
     target: RestorePoint,

@@ -146,7 +146,7 @@ async fn restore_and_serve(
     let staged = source.download(&plan, &emptied.stage(), None).await?;
     let fetched_at = clock::now();
     let raise = revision_bump(&plan, None);
-    let restored = emptied.restore_within(memory, staged, plan.target, trial_member(), raise, |_| {}).await?;
+    let restored = emptied.restore(memory, staged, plan.target, trial_member(), raise).await?;
     let built_at = clock::now();
     let (served_at, keys_read) = run_trial_node(data_dir, &restored, by_node).await?;
     Ok(DrillResult {

@@ -68,7 +68,7 @@ impl Fixture {
         let directory = self.directory();
         let staged = self.stage(&directory).await;
         let raise = RevisionBump::To(self.plan.revision_unseen(WallTime::ZERO));
-        directory.restore(staged, self.plan.target, member(), raise, |_| ()).await.unwrap()
+        directory.restore(BuildMemory::AMPLE, staged, self.plan.target, member(), raise).await.unwrap()
     }
 
     fn config(&self) -> NodeConfig {
@@ -292,8 +292,10 @@ async fn a_restore_that_fails_leaves_nothing_that_could_be_started() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
-    let error =
-        directory.restore(staged, RestorePoint::Latest, member(), RevisionBump::By(0), |_| ()).await.unwrap_err();
+    let error = directory
+        .restore(BuildMemory::AMPLE, staged, RestorePoint::Latest, member(), RevisionBump::By(0))
+        .await
+        .unwrap_err();
     assert!(error.is_damage(), "{error}");
     assert!(fixture.refusal().contains("was not finished"));
     // The corrupt file is detected and downloaded again.

@@ -277,14 +277,6 @@ impl Node {
         self.0.level.status()
     }
 
-    /// Checks that this node has applied a raise to the level `needed` or higher.
-    ///
-    /// # Errors
-    /// [`WriteError::Rejected`] if the level is too low, or [`WriteError::NotReady`].
-    pub fn require_level(&self, needed: Level) -> Result<(), WriteError> {
-        self.0.level.require(needed)
-    }
-
     /// Raises the format level, and returns the current level. The level never falls, so afterwards no member can be
     /// downgraded to a version that does not support it.
     ///
@@ -538,13 +530,5 @@ impl Node {
     /// Like [`Self::await_offsite`], for everything up to a revision.
     pub(crate) async fn await_revision_offsite(&self, revision: Revision, deadline: Instant) -> Result<(), WriteError> {
         self.archiving().map_err(WriteError::OutcomeUnknown)?.offsite(revision, deadline).await
-    }
-}
-
-/// Mirrors and feeds.
-impl Node {
-    /// The format level that this node has applied.
-    pub(crate) fn applied_level(&self) -> Level {
-        self.0.context.started().map_or(Level::FIRST, |raft| raft.reader().applied().level)
     }
 }

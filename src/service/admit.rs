@@ -151,7 +151,7 @@ impl Admitter {
             // These calls of etcd's API read the state.
             self.context.node.await_level(deadline).await?;
         }
-        if self.context.etcd.shared_leases && self.context.node.require_level(Level::ETCD_AUTH).is_ok() {
+        if self.context.etcd.shared_leases {
             caller.principal = std::mem::take(&mut caller.principal).sharing_leases(Level::ETCD_AUTH);
         }
         Ok(permit)

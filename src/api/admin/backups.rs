@@ -69,15 +69,15 @@ pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Respon
 #[utoipa::path(post, path = "/v1/backups", tag = "operations", params(
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
     ("force" = Option<bool>, Query,
-        description = "proceed even if the object store is unusable or a member does not respond"),
+        description = "proceed even if the object store is unusable"),
     Timeout,
 ), request_body(content = BackupDeclaration), responses(
     BodyErrors, UnknownUntilRepeated,
     (status = 200, description = "with dry_run: the result of the test", body = BackupChangeReply),
     (status = 201, description = "the target was added; all members archive to it or are ready to",
         body = BackupChangeReply),
-    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, a member \
-        does not respond, or the target needs recipients or plaintext"),
+    (status = 409, description = "conflict: the name or the object store is in use, the store is unusable, or the \
+        target needs recipients or plaintext"),
 ))]
 pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
@@ -95,7 +95,7 @@ pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) 
     BackupName,
     ("dry_run" = Option<bool>, Query, description = "only test the object store, and report the result"),
     ("force" = Option<bool>, Query,
-        description = "proceed even if the object store is unusable or a member does not respond"),
+        description = "proceed even if the object store is unusable"),
     Timeout,
 ), request_body(content = BackupDeclaration), responses(
     BodyErrors, BackupNotFound, UnknownUntilRepeated,
@@ -116,12 +116,12 @@ pub(in crate::api) async fn patch_backup(api: &Api, call: &mut Call, body: Body)
 /// Only for targets added through the API. Archiving stops; the archive is kept.
 #[utoipa::path(delete, path = "/v1/backups/{name}", tag = "operations", params(
     BackupName,
-    ("force" = Option<bool>, Query, description = "proceed even if a member does not respond"),
+    ("force" = Option<bool>, Query, description = "has no effect"),
     Timeout,
 ), responses(
     BackupNotFound, TooManyRequests, Unavailable,
     (status = 200, description = "the target was removed", body = BackupChangeReply),
-    (status = 409, description = "conflict: the target is defined in the configuration, or a member does not respond"),
+    (status = 409, description = "conflict: the target is defined in the configuration"),
     (status = 504, description = "outcome_unknown; repeat the request to learn the outcome; 404 then means that the \
         removal succeeded"),
 ))]

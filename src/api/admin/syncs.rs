@@ -205,7 +205,7 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
     SyncName,
     ("order" = String, Path, description = "pause, resume, verify, switch, promote, copy-users or stop-copying-users"),
     ("force" = Option<bool>, Query,
-        description = "switch even below format level 9, where leases are lost and fencing tokens may go backwards"),
+        description = "accepted for `switch`, and has no effect"),
     Timeout,
 ), responses(
     NotFound, Unavailable, OutcomeUnknown,
@@ -216,7 +216,6 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 ))]
 pub(in crate::api) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-    // `force` is accepted, and has no effect.
     call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?;
     call.reject_idempotency_key()?;
     let action = match order {

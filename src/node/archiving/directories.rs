@@ -18,8 +18,8 @@ use crate::backup::store::{address, probe, target};
 use crate::clock::{self, Instant};
 use crate::node::kv::submit::Submitter;
 use crate::raft::RaftNode;
+use crate::state::BackupDirectory;
 use crate::state::command::Operation;
-use crate::state::{BackupDirectory, Level};
 use crate::{host, storage};
 
 /// How often a directory in use is checked.

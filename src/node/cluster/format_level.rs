@@ -20,7 +20,7 @@ use crate::node::lifecycle::bootstrap::LocalIdentity;
 use crate::node::request::{ReadError, WriteError};
 use crate::raft::{Leader, RaftNode};
 use crate::state::command::{Command, Operation};
-use crate::state::{Level, Principal, Rejection};
+use crate::state::{Level, Principal};
 use crate::types::{NodeId, WallTime};
 
 /// The leader raises the level automatically once all members have supported the new one for this long.
@@ -77,12 +77,6 @@ impl FormatLevel {
     /// The current level, and the members that block a raise according to their latest probe replies.
     pub(in crate::node) fn status(&self) -> FormatLevels {
         self.levels_by(Level::NEWEST, |id| self.prober.recent_reply(id).map(|reply| reply.level))
-    }
-
-    /// Fails unless this node has applied a raise to `needed` or higher.
-    pub(in crate::node) fn require(&self, needed: Level) -> Result<(), WriteError> {
-        let level = self.context.raft().map_err(WriteError::NotReady)?.reader().applied().level;
-        if level < needed { Err(Rejection::LevelTooLow { level, needed }.into()) } else { Ok(()) }
     }
 
     fn levels_by(&self, newest: Level, supported_by: impl Fn(NodeId) -> Option<Level>) -> FormatLevels {

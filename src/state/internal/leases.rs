@@ -292,13 +292,6 @@ fn attached_prefix(id: LeaseId) -> Vec<u8> {
 }
 
 impl Txn {
-    /// Whether the transaction attaches a key to a lease.
-    pub fn uses_lease(&self) -> bool {
-        self.has(&|op| {
-            matches!(op, TxnOp::Put { lease, .. } | TxnOp::Update { lease: Some(lease), .. } if *lease != LeaseId::ZERO)
-        })
-    }
-
     /// Whether the transaction grants a lease, or puts a key with a TTL.
     pub(crate) fn may_grant_lease(&self) -> bool {
         self.has(&|op| matches!(op, TxnOp::Grant { .. } | TxnOp::PutFor { .. }))

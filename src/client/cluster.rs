@@ -1,7 +1,9 @@
-//! Client calls for status, leadership and membership.
+//! Client calls for status, leadership, membership, bootstrap, verification, and the recent events and metrics.
 //!
 //! [`Client::status`] describes the endpoint that responded, which need not be the first. Membership changes are safe
 //! to repeat; a repeated removal reports that the member does not exist.
+
+use std::time::Duration;
 
 use http::{HeaderValue, Method, header};
 use serde::Serialize;
@@ -11,8 +13,9 @@ use super::call::Call;
 use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
-    AddMemberRequest, AddWitnessRequest, ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest,
-    LevelReply, LevelRequest, MemberChangeReply, StatusReply, TransferPreview, UpdateMemberRequest,
+    AddMemberRequest, AddWitnessRequest, BootstrapReply, BootstrapRequest, ClusterEventsReply, ClusterReply,
+    CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest, MemberChangeReply, SeriesReply,
+    StatusReply, TransferPreview, UpdateMemberRequest, VerifyReply,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -153,4 +156,63 @@ pub struct MemberOptions {
     pub dry_run: bool,
     /// Make the change even if too few voters would be reachable.
     pub force: bool,
+}
+
+const PATH: &str = "/v1/cluster/bootstrap";
+
+impl Client {
+    /// Whether the node that responds waits for a bootstrap.
+    pub(crate) async fn bootstrap_status(&self) -> Result<Response<BootstrapReply>, Error> {
+        self.call(Call::read(Method::GET, PATH.to_owned())).await?.json()
+    }
+
+    /// Asks the node that responds to take part in a bootstrap. After [`Error::OutcomeUnknown`] it is safe to repeat.
+    pub(crate) async fn request_bootstrap(
+        &self,
+        request: &BootstrapRequest,
+    ) -> Result<Response<BootstrapReply>, Error> {
+        let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
+        let call = Call::write(Method::POST, PATH.to_owned());
+        let call = call.header(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        self.call(call.body(body.into())).await?.json()
+    }
+}
+
+impl Client {
+    /// The recent elections, membership changes and alarms, newest first. It needs no leader.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_events(&self) -> Result<Response<ClusterEventsReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/cluster/events".to_owned())).await?.json()
+    }
+
+    /// The throughput, latency and disk usage of all members within `window`, which is at most an hour. `None` means an
+    /// hour. It needs no leader.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_series(&self, window: Option<Duration>) -> Result<Response<SeriesReply>, Error> {
+        let query = window.map(|window| format!("?window={}ms", window.as_millis())).unwrap_or_default();
+        self.call(Call::read(Method::GET, format!("/v1/cluster/series{query}"))).await?.json()
+    }
+}
+
+impl Client {
+    /// The verification status of all members.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn verify_status(&self) -> Result<Response<VerifyReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/verify".to_owned())).await?.json()
+    }
+
+    /// Starts a scrub on all members, at full speed unless `throttled`. Poll [`Self::verify_status`] until no member is
+    /// `pending`.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn start_verify(&self, throttled: bool) -> Result<Response<VerifyReply>, Error> {
+        self.call(Call::read(Method::POST, format!("/v1/verify?throttled={throttled}"))).await?.json()
+    }
 }

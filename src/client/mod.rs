@@ -4,9 +4,7 @@
 //! idempotency key. Otherwise, a write with an unknown outcome returns [`Error::OutcomeUnknown`] and is never sent
 //! again. Every call ends shortly after its deadline at the latest.
 
-mod audit;
 mod backups;
-mod bootstrap;
 mod browse;
 mod call;
 mod changes;
@@ -19,14 +17,11 @@ mod kv;
 mod leases;
 mod options;
 mod quotas;
-mod series;
 mod snapshot;
 mod syncs;
 #[cfg(test)]
 mod tests;
-mod usage;
 mod users;
-mod verify;
 mod watch;
 
 use std::path::PathBuf;
@@ -40,9 +35,9 @@ pub use cluster::MemberOptions;
 pub use error::Error;
 pub use leases::Expiry;
 pub use options::{Consistency, ListOptions, Precondition, ReadOptions, WriteOptions};
+pub use quotas::UsageQuery;
 pub use snapshot::{SavedSnapshot, SnapshotDownload};
 pub use syncs::SyncAction;
-pub use usage::UsageQuery;
 pub use watch::WatchOptions;
 
 #[doc(inline)]

@@ -36,7 +36,6 @@
 //! # }
 //! ```
 
-mod bind;
 mod config;
 
 use std::future::pending;
@@ -50,21 +49,21 @@ use tokio_util::task::TaskTracker;
 
 use crate::api::Api;
 use crate::encryption::Rotation;
-use crate::host;
 use crate::host::runtime_thread::RuntimeThread;
 use crate::host::tasks::{Task, Tasks};
 use crate::listener::ProbeThread;
-pub(crate) use crate::net::Schemes;
 use crate::net::{self, Listeners};
 use crate::node::{self, Node, NodeOptions};
 use crate::service::{Service, ServiceOptions};
-use crate::sync;
 use crate::telemetry::Metrics;
 use crate::transport::listener::{self, ListenerLimits};
 use crate::transport::metrics::TransportMetrics;
 use crate::transport::tcp::TcpTransport;
-use crate::types::{BaseUrl, ListenUrl, Name};
+use crate::types::{BaseUrl, ListenAddress, ListenUrl, Name};
 use crate::wire::SyncDeclaration;
+use crate::{host, sync};
+
+pub(crate) use crate::net::Schemes;
 
 pub use config::{AuditConfig, MemberConfig};
 
@@ -153,7 +152,7 @@ async fn listen_on_urls(
     if let Some(url) = urls.iter().find(|url| url.uses_tls() && !has_tls) {
         return Err(failed(url, io::Error::other("the URL needs TLS, and no certificate is set for it")));
     }
-    bind::bind_urls(urls).await.map_err(|(url, source)| failed(url, source))
+    bind_urls(urls).await.map_err(|(url, source)| failed(url, source))
 }
 
 /// Serves the metrics URLs, if there are any. They pass liveness probes at once.
@@ -434,4 +433,29 @@ impl Server {
             thread.stop().await;
         }
     }
+}
+
+/// Binds all URLs, or returns the first that fails. As in etcd, a repeated address is bound once, and serves the
+/// schemes of all its URLs.
+async fn bind_urls(urls: &[ListenUrl]) -> Result<Listeners, (&ListenUrl, io::Error)> {
+    let mut listeners = Listeners::default();
+    for (index, url) in urls.iter().enumerate() {
+        if urls[..index].iter().any(|earlier| earlier.address() == url.address()) {
+            continue;
+        }
+        let has = |uses_tls| urls.iter().any(|other| other.address() == url.address() && other.uses_tls() == uses_tls);
+        let schemes = Schemes { tls: has(true), plaintext: has(false) };
+        add(&mut listeners, url.address(), schemes).await.map_err(|error| (url, error))?;
+    }
+    Ok(listeners)
+}
+
+async fn add(listeners: &mut Listeners, address: &ListenAddress, schemes: Schemes) -> io::Result<()> {
+    let listener = match address {
+        ListenAddress::Unix(path) => return listeners.add_unix(Path::new(path), schemes).await,
+        ListenAddress::Tcp(address) if address.is_unspecified() => net::listen_on_all_addresses(address.port())?,
+        ListenAddress::Tcp(address) => net::listen_preferring_ipv4(&address.to_string()).await?,
+    };
+    listeners.add_tcp(listener, schemes);
+    Ok(())
 }

@@ -64,8 +64,7 @@ pub struct SyncDeclaration {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub source: Vec<String>,
     /// The receiver of changes: the URL of a webhook, `nats://HOST:PORT/SUBJECT` or
-    /// `kafka://HOST:PORT,HOST:PORT/TOPIC`. From format level 9 on, options can follow, as in
-    /// `#tombstones,strict-dataref`.
+    /// `kafka://HOST:PORT,HOST:PORT/TOPIC`. Options can follow, as in `#tombstones,strict-dataref`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sink: Option<String>,
     /// The prefixes to sync.

@@ -41,7 +41,7 @@ struct Options {
     connections: NonZeroUsize,
     /// Stop after this time. Without it, stop at the end of standard input, and for each line of input print the
     /// results since the previous line.
-    #[arg(long, value_parser = humantime::parse_duration)]
+    #[arg(long, value_parser = parse_duration)]
     duration: Option<Duration>,
     /// The number of keys, chosen uniformly at random.
     #[arg(long, default_value = "20000")]
@@ -65,7 +65,7 @@ struct Options {
     #[arg(long)]
     revisions: Option<PathBuf>,
     /// Compact at this interval, up to the revision of one interval ago, as Kubernetes does.
-    #[arg(long, value_parser = humantime::parse_duration)]
+    #[arg(long, value_parser = parse_duration)]
     compact_every: Option<Duration>,
     /// Requests per second of all clients together; unlimited by default.
     #[arg(long)]
@@ -193,6 +193,10 @@ async fn run(options: Options) -> Result<()> {
     }
     println!("{}", load.tally.borrow().to_json());
     load.options.revisions.as_deref().map_or(Ok(()), |file| load.revisions.write(file))
+}
+
+fn parse_duration(text: &str) -> Result<Duration, jiff::Error> {
+    jiff::fmt::friendly::SpanParser::new().parse_unsigned_duration(text)
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -35,7 +35,7 @@ struct Options {
     #[arg(long, default_value = "100")]
     agents_per_connection: NonZeroUsize,
     /// The TTL of the leases. Each is renewed after a third of it.
-    #[arg(long, default_value = "60s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
     ttl: Duration,
     /// A user with the permission to read and write `fleet/`.
     #[arg(long)]
@@ -54,6 +54,10 @@ async fn run(options: Options) -> Result<()> {
         println!("{}", steps.run(&line).await?);
     }
     Ok(())
+}
+
+fn parse_duration(text: &str) -> Result<Duration, jiff::Error> {
+    jiff::fmt::friendly::SpanParser::new().parse_unsigned_duration(text)
 }
 
 #[tokio::main(flavor = "current_thread")]

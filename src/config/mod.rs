@@ -4,6 +4,7 @@
 //! port or directory in use are found later, at start-up.
 
 mod advertised;
+mod archive;
 mod backup;
 mod declared;
 mod effective;
@@ -39,7 +40,8 @@ use crate::types::limits::{
 };
 use crate::types::{BaseUrl, HostPort, InvalidValue, LogIndex, LogPosition, Name, NodeId, Term};
 
-pub(crate) use backup::{BackupBlock, archive_config};
+pub(crate) use archive::archive_config;
+pub(crate) use backup::BackupBlock;
 pub use backup::{Data, Direction, StoreOptions};
 pub use declared::DECLARE;
 pub(crate) use example::example;
@@ -315,7 +317,7 @@ impl ResolvedConfig {
             tuning: tuning(&settings, rtt, &memory)?,
             memory,
             response_memory: settings.in_flight_bytes_max.unwrap_or(memory.shares().responses),
-            archive: backup::archive(&settings)?,
+            archive: archive::archive(&settings)?,
             verify: verify_config(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),

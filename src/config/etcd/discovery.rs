@@ -9,7 +9,7 @@ use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::flags::{Flag, Flags};
-use super::member::initial_members;
+use super::urls::initial_members;
 use crate::config::values::{InitialCluster, InitialMember};
 use crate::config::{ConfigError, invalid};
 use crate::etcd_proto::mvccpb::KeyValue;

@@ -8,6 +8,7 @@ mod discovery;
 mod flags;
 mod member;
 mod tls;
+mod urls;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};

@@ -96,8 +96,8 @@ pub(crate) use trends::exchange::ClusterSeries;
 pub(crate) use trends::requests::{Protocol, RequestClass};
 pub(crate) use trends::{POINTS_MAX as SERIES_POINTS_MAX, STEP as SERIES_STEP, Sample};
 pub use verify::{
-    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyConfig,
-    VerifyPhase, VerifyProgress,
+    DifferenceReport, DifferingRange, ReplicaState, ReplicaStatus, ScrubResult, ScrubSummary, VerifyPhase,
+    VerifyProgress,
 };
 pub(crate) use verify::{DigestScope, ScrubSpeed};
 
@@ -116,6 +116,7 @@ use self::kv::space::SpaceCheck;
 use self::kv::submit::Submitter;
 use self::lifecycle::bootstrap::LocalIdentity;
 pub(crate) use self::options::NodeOptions;
+pub use self::options::VerifyConfig;
 use self::peer_rpc::PeerRouter;
 use self::startup::open::PendingStart;
 use self::startup::operator_bootstrap::OperatorBootstrap;

@@ -1,15 +1,17 @@
 //! The settings of a node that have a default. [`NodeConfig`](super::NodeConfig) has those that every node needs.
 
+use std::time::Duration;
+
 use tokio::runtime::Handle;
 
 use super::startup::search_state::SearchSettings;
-use super::{AccessPolicy, SecuritySettings, VerifyConfig};
+use super::{AccessPolicy, SecuritySettings};
 use crate::tls::NodeTls;
 use crate::types::LogPosition;
 
 #[derive(Default)]
 pub(crate) struct NodeOptions {
-    /// Raft's own runtime. Everything else runs on the runtime that calls [`Node::start`].
+    /// Raft's own runtime. Everything else runs on the runtime that calls [`Node::start`](super::Node::start).
     pub(crate) raft_runtime: Option<Handle>,
     /// Whether clients are served on an address other than loopback.
     pub(crate) is_exposed: bool,
@@ -46,6 +48,31 @@ impl NodeOptions {
             (false, true) => "https",
             (true, false) => "unix",
             (true, true) => "unixs",
+        }
+    }
+}
+
+/// The settings of replica verification. They can't disable a scrub that an operator requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct VerifyConfig {
+    /// How often the state hash is compared with the other members; `None` for never.
+    pub compare_interval: Option<Duration>,
+    /// The pause between two scrubs; `None` for no regular scrubs.
+    pub scrub_interval: Option<Duration>,
+    /// How fast a regular scrub reads at most, in bytes per second.
+    pub scrub_bytes_per_second: u64,
+    /// Whether a corrupt or outvoted replica quarantines and repairs itself. Otherwise it only raises an alarm.
+    pub repairs: bool,
+}
+
+impl Default for VerifyConfig {
+    fn default() -> Self {
+        Self {
+            compare_interval: Some(Duration::from_secs(2)),
+            scrub_interval: Some(Duration::from_hours(6)),
+            scrub_bytes_per_second: 8 * 1024 * 1024,
+            repairs: true,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The JSON response of a transaction.
+//! The JSON response of a transaction, with the result of each operation that ran.
 
 use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};

@@ -19,7 +19,7 @@ const KNOWN_CYCLES: &[&str] = &[
     "src/state/ disk/compaction/progress mvcc/store",
     "src/state/snapshot/ draft reader writer",
     "src/storage/ engine sled spill value_files values",
-    "src/sync/ paging runner source source_faults switchover",
+    "src/sync/ runner source source_faults switchover",
     "src/transport/ pipe tcp",
 ];
 

@@ -31,6 +31,7 @@ use self::repair::evidence::Evidence;
 use self::repair::fault_record::FaultRecord;
 use super::alarms::Board;
 use super::cluster::leader_transfer::Transfers;
+use super::options::VerifyConfig;
 use super::peer_call::Peers;
 use crate::clock::{self, Instant};
 use crate::host;
@@ -54,31 +55,6 @@ const FIRST_SCRUB_AFTER: Duration = Duration::from_mins(5);
 
 /// If the keys differ and no majority decides which replica is right, the next scrub starts within this time.
 const UNDECIDED_SCRUB_AFTER: Duration = Duration::from_mins(10);
-
-/// The settings of replica verification. They can't disable a scrub that an operator requests.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct VerifyConfig {
-    /// How often the state hash is compared with the other members; `None` for never.
-    pub compare_interval: Option<Duration>,
-    /// The pause between two scrubs; `None` for no regular scrubs.
-    pub scrub_interval: Option<Duration>,
-    /// How fast a regular scrub reads at most, in bytes per second.
-    pub scrub_bytes_per_second: u64,
-    /// Whether a corrupt or outvoted replica quarantines and repairs itself. Otherwise it only raises an alarm.
-    pub repairs: bool,
-}
-
-impl Default for VerifyConfig {
-    fn default() -> Self {
-        Self {
-            compare_interval: Some(Duration::from_secs(2)),
-            scrub_interval: Some(Duration::from_hours(6)),
-            scrub_bytes_per_second: 8 * 1024 * 1024,
-            repairs: true,
-        }
-    }
-}
 
 /// How fast a scrub reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]

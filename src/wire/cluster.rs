@@ -9,7 +9,6 @@ use utoipa::ToSchema;
 
 use super::backups::AlarmInfo;
 use super::quotas::QuotaInfo;
-use super::{WitnessInfo, ZoneStatus};
 use crate::types::{Member, NodeId};
 
 /// The current Raft role of a node.
@@ -392,4 +391,96 @@ pub struct SettingsReply {
     /// etcd's data directory, if the node was migrated in place, and etcd can still start there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unretired_etcd_dir: Option<String>,
+}
+
+/// The status of the witness.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct WitnessInfo {
+    /// Its id, with which it is removed or replaced.
+    pub id: u64,
+    /// The URL of its store; `null` without the admin permission.
+    pub url: Option<String>,
+    /// Whether writes may be stored only on `replicas`.
+    pub engaged: bool,
+    /// Whether `engaged` and `replicas` may be outdated, because neither a quorum nor the store responds.
+    pub stale: bool,
+    /// While it is engaged, the ids of the members that have all acknowledged writes.
+    pub replicas: Vec<u64>,
+    /// The ids of the responding voters that can't use its store.
+    pub unreachable_from: Vec<u64>,
+}
+
+/// A zone (data centre), and whether the cluster survives its failure.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ZoneStatus {
+    /// The name of the zone.
+    pub zone: String,
+    /// The voters in it.
+    pub voters: u64,
+    /// The learners in it.
+    pub learners: u64,
+    /// How many of its voters are reachable.
+    pub reachable_voters: u64,
+    /// Whether the voters elsewhere are a quorum.
+    pub may_fail: bool,
+    /// Whether the reachable voters elsewhere are a quorum.
+    pub may_fail_now: bool,
+}
+
+impl ClusterReply {
+    /// Computes [`Self::zones`] from the members and the quorum, without the vote of a witness.
+    pub(crate) fn count_zones(&self) -> Vec<ZoneStatus> {
+        let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();
+        for member in &self.members {
+            let zone = zones.entry(&member.zone).or_default();
+            let votes = member.role == MemberRole::Voter;
+            zone.voters += u64::from(votes);
+            zone.learners += u64::from(!votes);
+            zone.reachable_voters += u64::from(votes && member.reachable);
+        }
+        let quorum = self.quorum;
+        let judged = |(name, zone): (&str, ZoneStatus)| ZoneStatus {
+            zone: name.to_owned(),
+            may_fail: quorum.voters.saturating_sub(zone.voters) >= quorum.needed,
+            may_fail_now: quorum.reachable.saturating_sub(zone.reachable_voters) >= quorum.needed,
+            ..zone
+        };
+        zones.into_iter().map(judged).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn losing_a_zone_is_reported_as_safe_only_if_the_reachable_voters_elsewhere_are_a_quorum() {
+        let member = |(zone, role, reachable): (&str, &str, bool)| {
+            let fields = json!({ "id": 1, "name": "n", "peer_addr": "", "client_url": "",
+                "zone": zone, "role": role, "reachable": reachable });
+            serde_json::from_value::<MemberInfo>(fields).unwrap()
+        };
+        let up = |zone| (zone, "voter", true);
+        let down = |zone| (zone, "voter", false);
+        let members = [up("a"), up("a"), up("b"), down("b"), up("c"), ("d", "learner", true)].map(member).to_vec();
+        let quorum = QuorumInfo::of(&members);
+        let cluster = ClusterReply {
+            cluster_id: 1,
+            term: 1,
+            leader: None,
+            view: ViewSource::Local,
+            members,
+            quorum,
+            zones: Vec::new(),
+            witness: None,
+        };
+        let zones = cluster.count_zones();
+        let judged: Vec<_> = zones.iter().map(|zone| (zone.zone.as_str(), zone.may_fail, zone.may_fail_now)).collect();
+        assert_eq!(judged, [("a", true, false), ("b", true, true), ("c", true, true), ("d", true, true)]);
+        assert_eq!((zones[1].voters, zones[1].reachable_voters, zones[3].voters, zones[3].learners), (2, 1, 0, 1));
+    }
 }

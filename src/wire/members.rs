@@ -156,21 +156,3 @@ impl AddWitnessRequest {
         Self { url: url.into(), ..Self::default() }
     }
 }
-
-/// The status of the witness.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct WitnessInfo {
-    /// Its id, with which it is removed or replaced.
-    pub id: u64,
-    /// The URL of its store; `null` without the admin permission.
-    pub url: Option<String>,
-    /// Whether writes may be stored only on `replicas`.
-    pub engaged: bool,
-    /// Whether `engaged` and `replicas` may be outdated, because neither a quorum nor the store responds.
-    pub stale: bool,
-    /// While it is engaged, the ids of the members that have all acknowledged writes.
-    pub replicas: Vec<u64>,
-    /// The ids of the responding voters that can't use its store.
-    pub unreachable_from: Vec<u64>,
-}

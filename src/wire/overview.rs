@@ -1,4 +1,4 @@
-//! JSON types for an operator's overview: own permissions, zones, the dry run of a leadership transfer, restorable
+//! JSON types for an operator's overview: own permissions, the dry run of a leadership transfer, restorable
 //! windows, the leader's view of syncs, and audit search.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,7 @@ use utoipa::ToSchema;
 use super::bytestring::PrefixField;
 use super::kv::any_of;
 use super::{
-    ClusterReply, LeaderInfo, LeaderReply, MemberRole, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo,
-    SyncsReply, ViewSource,
+    LeaderInfo, LeaderReply, RangeRight, RangeRightFields, RightFields, RightInfo, SyncInfo, SyncsReply, ViewSource,
 };
 
 /// The responses of `POST /v1/cluster/leader`, for the OpenAPI document.
@@ -57,46 +56,6 @@ pub struct MirroredPrefix {
     #[serde(flatten, serialize_with = "PrefixField::write", deserialize_with = "PrefixField::read")]
     #[schema(value_type = PrefixField)]
     pub prefix: Bytes,
-}
-
-/// A zone (data centre), and whether the cluster survives its failure.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct ZoneStatus {
-    /// The name of the zone.
-    pub zone: String,
-    /// The voters in it.
-    pub voters: u64,
-    /// The learners in it.
-    pub learners: u64,
-    /// How many of its voters are reachable.
-    pub reachable_voters: u64,
-    /// Whether the voters elsewhere are a quorum.
-    pub may_fail: bool,
-    /// Whether the reachable voters elsewhere are a quorum.
-    pub may_fail_now: bool,
-}
-
-impl ClusterReply {
-    /// Computes [`Self::zones`] from the members and the quorum, without the vote of a witness.
-    pub(crate) fn count_zones(&self) -> Vec<ZoneStatus> {
-        let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();
-        for member in &self.members {
-            let zone = zones.entry(&member.zone).or_default();
-            let votes = member.role == MemberRole::Voter;
-            zone.voters += u64::from(votes);
-            zone.learners += u64::from(!votes);
-            zone.reachable_voters += u64::from(votes && member.reachable);
-        }
-        let quorum = self.quorum;
-        let judged = |(name, zone): (&str, ZoneStatus)| ZoneStatus {
-            zone: name.to_owned(),
-            may_fail: quorum.voters.saturating_sub(zone.voters) >= quorum.needed,
-            may_fail_now: quorum.reachable.saturating_sub(zone.reachable_voters) >= quorum.needed,
-            ..zone
-        };
-        zones.into_iter().map(judged).collect()
-    }
 }
 
 /// The result of a dry run of a leadership transfer.
@@ -195,39 +154,4 @@ pub struct AuditSearchPage {
     pub next_cursor: Option<String>,
     /// The names of the members that did not respond for this page or an earlier one. Their records are missing from then on.
     pub silent: Vec<String>,
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::wire::{MemberInfo, QuorumInfo};
-
-    #[test]
-    fn losing_a_zone_is_reported_as_safe_only_if_the_reachable_voters_elsewhere_are_a_quorum() {
-        let member = |(zone, role, reachable): (&str, &str, bool)| {
-            let fields = json!({ "id": 1, "name": "n", "peer_addr": "", "client_url": "",
-                "zone": zone, "role": role, "reachable": reachable });
-            serde_json::from_value::<MemberInfo>(fields).unwrap()
-        };
-        let up = |zone| (zone, "voter", true);
-        let down = |zone| (zone, "voter", false);
-        let members = [up("a"), up("a"), up("b"), down("b"), up("c"), ("d", "learner", true)].map(member).to_vec();
-        let quorum = QuorumInfo::of(&members);
-        let cluster = ClusterReply {
-            cluster_id: 1,
-            term: 1,
-            leader: None,
-            view: ViewSource::Local,
-            members,
-            quorum,
-            zones: Vec::new(),
-            witness: None,
-        };
-        let zones = cluster.count_zones();
-        let judged: Vec<_> = zones.iter().map(|zone| (zone.zone.as_str(), zone.may_fail, zone.may_fail_now)).collect();
-        assert_eq!(judged, [("a", true, false), ("b", true, true), ("c", true, true), ("d", true, true)]);
-        assert_eq!((zones[1].voters, zones[1].reachable_voters, zones[3].voters, zones[3].learners), (2, 1, 0, 1));
-    }
 }

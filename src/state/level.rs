@@ -76,8 +76,6 @@ impl Level {
     pub(crate) const SHARED_SNAPSHOTS: Self = Self(10);
     /// The first level that can compare the revision at which a key was deleted.
     pub(crate) const UNCHANGED_GUARDS: Self = Self(10);
-    /// The first level at which every member can restore a snapshot in etcd's format.
-    pub(crate) const ETCD_SNAPSHOTS: Self = Self(11);
     /// The first level whose transactions can keep the order of their writes.
     pub(crate) const ORDERED_TXNS: Self = Self(11);
     /// The first level that records that etcd's API has added the role `admin`.

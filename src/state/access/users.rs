@@ -138,22 +138,6 @@ impl UserChange {
     pub(crate) const fn enables_auth(&self) -> bool {
         matches!(self, Self::TurnOn { .. } | Self::Edit(UserEdit::Enable { .. }))
     }
-
-    /// The lowest format level that accepts this change.
-    pub(crate) fn required_level(&self) -> Level {
-        match self {
-            Self::TurnOn { token: Token { user: name, .. }, .. } | Self::SetUser { name, .. }
-                if name.parse::<Name>().is_err() && name.parse::<UserName>().is_ok() =>
-            {
-                Level::CHECKED_APPLY
-            }
-            Self::Edit(UserEdit::ExtendSessions { .. }) => Level::ETCD_AUTH,
-            Self::Edit(UserEdit::PatchRole { .. } | UserEdit::PatchUser { .. }) => Level::USER_PATCHES,
-            Self::Edit(UserEdit::Copy(_)) => Level::USER_COPIES,
-            Self::Edit(_) => Level::CHECKED_APPLY,
-            _ => Level::USERS,
-        }
-    }
 }
 
 /// The state of keys and leases that the authorization of a transaction depends on.

@@ -28,7 +28,6 @@ use crate::state::mvcc::space::RecordSpace;
 use crate::state::mvcc::store::Store;
 use crate::state::read::view::StateView;
 use crate::storage::Error;
-use crate::types::limits::JSON_INTEGER_MAX;
 use crate::types::{InternalRevision, Key, LeaseId, Revision};
 
 /// The most keys of a lease that one command deletes. A lease with more keys stays until the next command. Tests use a
@@ -295,11 +294,6 @@ impl Txn {
     /// Whether the transaction grants a lease, or puts a key with a TTL.
     pub(crate) fn may_grant_lease(&self) -> bool {
         self.has(&|op| matches!(op, TxnOp::Grant { .. } | TxnOp::PutFor { .. }))
-    }
-
-    /// Whether the transaction grants a lease whose id is negative, or at least 2^53.
-    pub(crate) fn grants_large_lease_id(&self) -> bool {
-        self.has(&|op| matches!(op, TxnOp::Grant { lease, .. } if lease.get() > JSON_INTEGER_MAX))
     }
 }
 

@@ -263,11 +263,9 @@ fn provider_names_and_claim_mappings_are_accepted_from_format_level_9() {
         UserChange::TurnOn { id: "first".into(), token: token("ada@corp.example") },
     ];
     for change in changes.clone() {
-        assert_eq!(change.required_level(), Level::CHECKED_APPLY);
         assert!(is_invalid(&cluster.apply(Principal::System, Operation::Users(change))));
     }
     assert_eq!(cluster.applied().users.users().count(), 0);
-    assert_eq!(["ada", "a b"].map(|name| set_user(name, &[]).required_level()), [Level::USERS; 2]);
     cluster.system(Operation::Raise(Level::CHECKED_APPLY));
     for change in changes {
         cluster.change(change);

@@ -30,7 +30,13 @@ impl Replicated for UserChange {
     }
 
     fn needed_level(&self) -> Level {
-        if let Self::Edit(_) = self { self.required_level() } else { Level::USERS }
+        match self {
+            Self::Edit(UserEdit::ExtendSessions { .. }) => Level::ETCD_AUTH,
+            Self::Edit(UserEdit::PatchRole { .. } | UserEdit::PatchUser { .. }) => Level::USER_PATCHES,
+            Self::Edit(UserEdit::Copy(_)) => Level::USER_COPIES,
+            Self::Edit(_) => Level::CHECKED_APPLY,
+            _ => Level::USERS,
+        }
     }
 
     fn apply(&self, ApplyContext { store, applied, command, .. }: ApplyContext<'_>) -> Result<Reply, TxnAbort> {

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use crate::cluster_process::old_data_5ba923f3::{check_encrypted_cluster, check_state_opens};
 use crate::cluster_process::old_data_11088eb::{Fixture, archive_flags, call, check_restored, snapshot_flags};
+use crate::cluster_process::process::{Member, PATIENCE, http};
+use crate::cluster_process::verification::until;
 
 const CLUSTER: &str = "cluster-0.3.0";
 
@@ -55,6 +57,26 @@ async fn a_log_with_an_ordered_transaction_and_the_role_root_replays_to_the_same
 #[apply(concurrent_test!)]
 async fn an_encrypted_cluster_of_format_level_11_opens_intact() {
     check_encrypted_cluster(CLUSTER).await;
+}
+
+#[apply(long_tier!)]
+#[apply(concurrent_test!)]
+async fn the_first_upgraded_member_reports_why_it_serves_nothing() {
+    let (mut fixture, answers) = Fixture::encrypted(CLUSTER).await;
+    fixture.cluster.nodes[0].start();
+    let node = &fixture.cluster.nodes[0];
+    until("the reason", async || {
+        let text = http().get(node.url("/readyz")).timeout(PATIENCE).send().await.ok()?.text().await.ok()?;
+        text.contains("format level 11, which rises once a quorum runs this release").then_some(())
+    })
+    .await;
+    for path in ["/v1/kv/config/colour?consistency=stale", "/v1/auth", "/v1/auth/users", "/v1/syncs"] {
+        assert_eq!(call(node, Method::GET, path, &fixture.root_token, "").await.0, 503, "{path}");
+    }
+    assert_eq!(call(node, Method::GET, "/healthz", "", "").await.0, 200);
+    fixture.cluster.nodes[1..].iter_mut().for_each(Member::start);
+    fixture.cluster.ready().await;
+    fixture.check(&answers).await;
 }
 
 #[apply(concurrent_test!)]

@@ -365,6 +365,12 @@ impl Node {
 /// Replica verification.
 /// For replica verification.
 impl Node {
+    /// The verification status of this replica; `None` while the node starts.
+    #[must_use]
+    pub fn local_verification(&self) -> Option<ReplicaStatus> {
+        self.0.verifier.get().map(|verifier| verifier.status())
+    }
+
     /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not
     /// answer.
     pub(crate) async fn verify_replicas(

@@ -183,11 +183,6 @@ impl SnapshotFile {
         file.map_err(|error| ReadError::NotReady(error.to_string()))?
     }
 
-    /// The format level of its state.
-    pub(crate) fn level(&self) -> crate::state::Level {
-        self.held.meta().applied().level
-    }
-
     /// Opens the file for reading its plaintext. Blocks on the disk.
     pub(crate) fn reader(&self) -> io::Result<Box<dyn io::Read + Send>> {
         self.held.export()

@@ -171,7 +171,8 @@ impl Node {
     }
 
     /// The advertised client URLs of the members.
-    pub(crate) fn client_urls(&self) -> Vec<String> {
+    #[must_use]
+    pub fn client_urls(&self) -> Vec<String> {
         let members = self.0.context.started().map(|raft| raft.roster().members).unwrap_or_default();
         let urls = members.into_values().map(|member| member.client_url);
         urls.filter(|url| !url.is_empty()).collect()

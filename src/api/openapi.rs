@@ -23,6 +23,7 @@ use crate::wire;
             a plain string if it is UTF-8, and base64 in `<name>_base64` otherwise.",
     ),
     components(schemas(
+        wire::Problem,
         wire::Record,
         wire::PutReply,
         wire::TxnRequest,

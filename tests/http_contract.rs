@@ -418,9 +418,7 @@ async fn transactions_compare_and_write_in_one_revision() {
         "failure": [{"get": {"key": "a"}}]});
     let reply = http.txn(request.clone()).await;
     assert_eq!((reply.succeeded, reply.revision, reply.responses.len()), (true, before + 1, 4));
-    let TxnOpReply::Put(quorate::wire::TxnPutReply { put, prev: None }) = &reply.responses[0] else {
-        panic!("{reply:?}")
-    };
+    let TxnOpReply::Put(put) = &reply.responses[0] else { panic!("{reply:?}") };
     assert_eq!((put.mod_revision, put.version), (before + 1, 2));
     let TxnOpReply::Get(own) = &reply.responses[1] else { panic!("{reply:?}") };
     assert_eq!(own.items[0].value.as_deref(), Some(&b"2"[..]), "a get sees the transaction's own writes");

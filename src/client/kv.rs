@@ -155,7 +155,8 @@ impl Client {
         let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
         let mut target = "/v1/txn".to_owned();
         append(&mut target, &write_query(options));
-        let reads_only = request.success.iter().chain(&request.failure).all(|op| matches!(op, TxnOp::Get(_)));
+        let reads_only =
+            request.success.iter().chain(&request.failure).all(|op| matches!(op, TxnOp::Get(_) | TxnOp::Query(_)));
         let call =
             Call::write(Method::POST, target).timeout(options.timeout).idempotent(!options.offsite && !reads_only);
         self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()

@@ -269,11 +269,11 @@ impl Replication<'_> {
                     let target = CompareTarget::Lease(0);
                     request.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
                     let selector = Selector::Key(key.clone());
-                    request.failure.push(TxnOp::Get(TxnGet { keys_only: true, ..TxnGet::new(selector) }));
+                    request.failure.push(TxnOp::Get(TxnGet { selector, limit: None, keys_only: true }));
                 }
                 request.success.push(match value {
-                    Some(value) => TxnOp::Put(TxnPut { key, value, ..TxnPut::default() }),
-                    None => TxnOp::Delete(TxnDelete { selector: Selector::Key(key), prev: false }),
+                    Some(value) => TxnOp::Put(TxnPut { key, value, lease: 0 }),
+                    None => TxnOp::Delete(TxnDelete { selector: Selector::Key(key) }),
                 });
             }
             let reply = self.commit(&request).await?;

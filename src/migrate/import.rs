@@ -217,7 +217,7 @@ impl Importer<'_> {
                 let key = key.as_bytes().clone();
                 let target = CompareTarget::ModRevision(revision);
                 request.compare.push(Compare { key: key.clone(), target, op: CompareOperator::Equal });
-                request.success.push(TxnOp::Put(TxnPut { key, value: value.clone(), ..TxnPut::default() }));
+                request.success.push(TxnOp::Put(TxnPut { key, value: value.clone(), lease: 0 }));
             }
             if request.success.is_empty() || client.txn(&request, WriteOptions::default()).await?.value.succeeded {
                 counts.written += batch_counts.written;
@@ -242,7 +242,7 @@ async fn probe(client: &Client, entries: &[Entry]) -> Result<(), Error> {
     let Some((key, value)) = largest.filter(|(_, value)| value.len() > VALUE_BYTES_MAX) else { return Ok(()) };
     let key = key.as_bytes().clone();
     let never = CompareTarget::Version(JSON_INTEGER_MAX);
-    let put = TxnOp::Put(TxnPut { key: key.clone(), value: value.clone(), ..TxnPut::default() });
+    let put = TxnOp::Put(TxnPut { key: key.clone(), value: value.clone(), lease: 0 });
     let compare = vec![Compare { key, target: never, op: CompareOperator::Equal }];
     let request = TxnRequest { compare, success: vec![put], failure: Vec::new() };
     let result = client.txn(&request, WriteOptions::default()).await;
@@ -284,7 +284,9 @@ pub(super) async fn compare_batch(client: &Client, batch: &[Entry]) -> Result<Ve
     let mut comparison = Vec::with_capacity(batch.len());
     let mut waiting = vec![batch];
     while let Some(part) = waiting.pop() {
-        let get = |(key, _): &Entry| TxnOp::Get(TxnGet::new(Selector::Key(key.as_bytes().clone())));
+        let get = |(key, _): &Entry| {
+            TxnOp::Get(TxnGet { selector: Selector::Key(key.as_bytes().clone()), limit: None, keys_only: false })
+        };
         let request = TxnRequest { compare: Vec::new(), success: part.iter().map(get).collect(), failure: Vec::new() };
         let answer = match client.txn(&request, WriteOptions::default()).await {
             Ok(answer) => answer.value,

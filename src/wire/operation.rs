@@ -1,8 +1,11 @@
 //! JSON types of a transaction and its operations. Its comparisons are in `compare`.
+//!
+//! An operation with further options has the same JSON name, and a Rust type of its own.
 
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use serde::de::{Deserializer, Error as _};
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize as DeriveSerialize};
 use utoipa::openapi::{RefOr, Schema};
@@ -15,9 +18,33 @@ use super::{Compare, Selector};
 use crate::codec::text;
 
 /// One operation of a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, DeriveSerialize, Deserialize)]
 #[serde(rename_all = "snake_case", try_from = "TxnOpFields")]
 pub enum TxnOp {
+    /// Set a value.
+    Put(TxnPut),
+    /// Read; sees what earlier operations of the transaction did.
+    Get(TxnGet),
+    /// Remove; a key that is absent is no error.
+    Delete(TxnDelete),
+    /// A put that keeps the value or lease, or returns the previous record.
+    #[serde(rename = "put")]
+    Update(TxnUpdate),
+    /// Read with bounds on revisions, in another order, or from the past.
+    #[serde(rename = "get")]
+    Query(TxnQuery),
+    /// A delete that returns the previous records.
+    #[serde(rename = "delete")]
+    Take(TxnDeleteWithPrev),
+    /// A nested transaction. Its comparisons also see the state before the outermost transaction.
+    Txn(TxnRequest),
+}
+
+/// One operation of a transaction; for the OpenAPI document alone.
+#[derive(ToSchema)]
+#[schema(rename_all = "snake_case")]
+#[expect(dead_code, reason = "only its schema is used")]
+enum TxnOpSchema {
     /// Set a value.
     Put(TxnPut),
     /// Read; sees what earlier operations of the transaction did.
@@ -35,10 +62,23 @@ pub enum TxnOp {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TxnOpFields {
-    put: Option<TxnPut>,
-    get: Option<TxnGet>,
-    delete: Option<TxnDelete>,
+    #[serde(default, deserialize_with = "op::<_, TxnPutFields>")]
+    put: Option<TxnOp>,
+    #[serde(default, deserialize_with = "op::<_, TxnGetFields>")]
+    get: Option<TxnOp>,
+    #[serde(default, deserialize_with = "op::<_, TxnDeleteFields>")]
+    delete: Option<TxnOp>,
     txn: Option<TxnRequest>,
+}
+
+/// Validates an operation while it is deserialized, so that an error has its position in the JSON.
+fn op<'de, D, F>(from: D) -> Result<Option<TxnOp>, D::Error>
+where
+    D: Deserializer<'de>,
+    F: Deserialize<'de>,
+    TxnOp: TryFrom<F, Error = String>,
+{
+    Option::<F>::deserialize(from)?.map(TxnOp::try_from).transpose().map_err(D::Error::custom)
 }
 
 impl TryFrom<TxnOpFields> for TxnOp {
@@ -46,8 +86,7 @@ impl TryFrom<TxnOpFields> for TxnOp {
 
     fn try_from(fields: TxnOpFields) -> Result<Self, Self::Error> {
         let TxnOpFields { put, get, delete, txn } = fields;
-        let given = [put.map(Self::Put), get.map(Self::Get), delete.map(Self::Delete), txn.map(Self::Txn)];
-        let mut given = given.into_iter().flatten();
+        let mut given = [put, get, delete, txn.map(Self::Txn)].into_iter().flatten();
         match (given.next(), given.next()) {
             (Some(op), None) => Ok(op),
             (None, _) => {
@@ -59,13 +98,13 @@ impl TryFrom<TxnOpFields> for TxnOp {
     }
 }
 
+schema_of!(TxnOp, TxnOpSchema, "TxnOp");
 schema_of!(TxnPut, TxnPutFields, "TxnPut");
 schema_of!(TxnGet, TxnGetFields, "TxnGet");
 schema_of!(TxnDelete, TxnDeleteFields, "TxnDelete");
 
 /// A put inside a transaction.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnPutFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnPut {
     /// The key.
     pub key: Bytes,
@@ -73,10 +112,17 @@ pub struct TxnPut {
     pub value: Bytes,
     /// The lease it is attached to; 0 for none.
     pub lease: u64,
-    /// Keep the current value. The key must exist, and `value` must be empty.
-    pub keep_value: bool,
-    /// Keep the current lease. The key must exist, and `lease` must be 0.
-    pub keep_lease: bool,
+}
+
+/// A put that keeps the value or lease, or returns the previous record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnUpdate {
+    /// The key. It must exist if its value or lease is kept.
+    pub key: Bytes,
+    /// Its new value; `None` keeps the one that it has.
+    pub value: Option<Bytes>,
+    /// The lease it is attached to, 0 for none; `None` keeps the one that it has.
+    pub lease: Option<u64>,
     /// Return the previous record.
     pub prev: bool,
 }
@@ -111,7 +157,7 @@ struct TxnPutFields {
     prev: bool,
 }
 
-impl TryFrom<TxnPutFields> for TxnPut {
+impl TryFrom<TxnPutFields> for TxnOp {
     type Error = String;
 
     fn try_from(raw: TxnPutFields) -> Result<Self, String> {
@@ -121,33 +167,44 @@ impl TryFrom<TxnPutFields> for TxnPut {
             if bytestring::take(VALUE, raw.value, raw.value_base64)?.is_some() {
                 return Err("`keep_value` keeps the value that is there; leave `value` out".to_owned());
             }
-            Bytes::new()
+            None
         } else {
-            bytestring::need(VALUE, raw.value, raw.value_base64)?
+            Some(bytestring::need(VALUE, raw.value, raw.value_base64)?)
         };
         if keep_lease && lease != 0 {
             return Err("`keep_lease` keeps the lease that is there; leave `lease` out".to_owned());
         }
-        Ok(Self { key, value, lease, keep_value, keep_lease, prev })
+        Ok(match value {
+            Some(value) if !keep_lease && !prev => Self::Put(TxnPut { key, value, lease }),
+            value => Self::Update(TxnUpdate { key, value, lease: (!keep_lease).then_some(lease), prev }),
+        })
     }
 }
 
 impl Serialize for TxnPut {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut out = to.serialize_struct("TxnPut", 4)?;
+        let mut out = to.serialize_struct("TxnPut", 3)?;
         bytestring::put_shortest(&mut out, KEY, &self.key)?;
-        if self.keep_value {
-            out.serialize_field("keep_value", &true)?;
-        }
-        // A value beside `keep_value` is sent too, so that the node refuses the put.
-        if !self.keep_value || !self.value.is_empty() {
-            bytestring::put_shortest(&mut out, VALUE, &self.value)?;
-        }
+        bytestring::put_shortest(&mut out, VALUE, &self.value)?;
         if self.lease != 0 {
             out.serialize_field("lease", &RequestedId(self.lease))?;
         }
-        if self.keep_lease {
-            out.serialize_field("keep_lease", &true)?;
+        out.end()
+    }
+}
+
+impl Serialize for TxnUpdate {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("TxnUpdate", 4)?;
+        bytestring::put_shortest(&mut out, KEY, &self.key)?;
+        match &self.value {
+            Some(value) => bytestring::put_shortest(&mut out, VALUE, value)?,
+            None => out.serialize_field("keep_value", &true)?,
+        }
+        match self.lease {
+            Some(0) => {}
+            Some(lease) => out.serialize_field("lease", &RequestedId(lease))?,
+            None => out.serialize_field("keep_lease", &true)?,
         }
         if self.prev {
             out.serialize_field("prev", &true)?;
@@ -157,8 +214,7 @@ impl Serialize for TxnPut {
 }
 
 /// A read inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnGetFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnGet {
     /// Which keys.
     pub selector: Selector,
@@ -166,6 +222,13 @@ pub struct TxnGet {
     pub limit: Option<u64>,
     /// Leave values out.
     pub keys_only: bool,
+}
+
+/// A read with further options.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnQuery {
+    /// The keys, the limit, and whether to omit values.
+    pub get: TxnGet,
     /// The other options.
     pub options: QueryOptions,
 }
@@ -271,7 +334,7 @@ struct TxnGetFields {
     max_create_revision: Option<u64>,
 }
 
-impl TryFrom<TxnGetFields> for TxnGet {
+impl TryFrom<TxnGetFields> for TxnOp {
     type Error = String;
 
     fn try_from(raw: TxnGetFields) -> Result<Self, String> {
@@ -283,6 +346,7 @@ impl TryFrom<TxnGetFields> for TxnGet {
         ];
         let selector = Selector::read(sent, false)?;
         let selector = selector.ok_or("a get needs `key`, `prefix`, or `start` and `end`")?;
+        let get = TxnGet { selector, limit: raw.limit, keys_only: raw.keys_only };
         let options = QueryOptions {
             count_only: raw.count_only,
             revision: raw.revision,
@@ -293,32 +357,40 @@ impl TryFrom<TxnGetFields> for TxnGet {
             min_create_revision: raw.min_create_revision,
             max_create_revision: raw.max_create_revision,
         };
-        if options.count_only && raw.limit.is_some() {
+        if options.count_only && get.limit.is_some() {
             return Err("`count_only` returns no records; leave `limit` out".to_owned());
         }
-        Ok(Self { selector, limit: raw.limit, keys_only: raw.keys_only, options })
+        let is_plain = options == QueryOptions::default();
+        Ok(if is_plain { Self::Get(get) } else { Self::Query(TxnQuery { get, options }) })
     }
 }
 
 impl TxnGet {
-    /// A read of these keys with their values, with the default limit.
-    #[must_use]
-    pub fn new(selector: Selector) -> Self {
-        Self { selector, limit: None, keys_only: false, options: QueryOptions::default() }
-    }
-}
-
-impl Serialize for TxnGet {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let options = &self.options;
-        let mut out = to.serialize_struct("TxnGet", 11)?;
-        self.selector.put(&mut out)?;
+    fn put<S: SerializeStruct>(&self, out: &mut S) -> Result<(), S::Error> {
+        self.selector.put(out)?;
         if let Some(limit) = self.limit {
             out.serialize_field("limit", &limit)?;
         }
         if self.keys_only {
             out.serialize_field("keys_only", &true)?;
         }
+        Ok(())
+    }
+}
+
+impl Serialize for TxnGet {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("TxnGet", 3)?;
+        self.put(&mut out)?;
+        out.end()
+    }
+}
+
+impl Serialize for TxnQuery {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let options = &self.options;
+        let mut out = to.serialize_struct("TxnQuery", 11)?;
+        self.get.put(&mut out)?;
         if options.count_only {
             out.serialize_field("count_only", &true)?;
         }
@@ -344,13 +416,17 @@ impl Serialize for TxnGet {
 }
 
 /// A delete inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "TxnDeleteFields")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnDelete {
     /// Which keys.
     pub selector: Selector,
-    /// Return the previous records.
-    pub prev: bool,
+}
+
+/// A delete that returns the previous records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnDeleteWithPrev {
+    /// Which keys.
+    pub selector: Selector,
 }
 
 /// A delete inside a transaction: `key`, `prefix`, or `start` and `end`.
@@ -379,7 +455,7 @@ struct TxnDeleteFields {
     prev: bool,
 }
 
-impl TryFrom<TxnDeleteFields> for TxnDelete {
+impl TryFrom<TxnDeleteFields> for TxnOp {
     type Error = String;
 
     fn try_from(raw: TxnDeleteFields) -> Result<Self, String> {
@@ -391,17 +467,23 @@ impl TryFrom<TxnDeleteFields> for TxnDelete {
         ];
         let selector = Selector::read(sent, true)?;
         let selector = selector.ok_or("a delete needs `key`, `prefix`, or `start` and `end`")?;
-        Ok(Self { selector, prev: raw.prev })
+        Ok(if raw.prev { Self::Take(TxnDeleteWithPrev { selector }) } else { Self::Delete(TxnDelete { selector }) })
     }
 }
 
 impl Serialize for TxnDelete {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut out = to.serialize_struct("TxnDelete", 3)?;
+        let mut out = to.serialize_struct("TxnDelete", 2)?;
         self.selector.put(&mut out)?;
-        if self.prev {
-            out.serialize_field("prev", &true)?;
-        }
+        out.end()
+    }
+}
+
+impl Serialize for TxnDeleteWithPrev {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut out = to.serialize_struct("TxnDeleteWithPrev", 3)?;
+        self.selector.put(&mut out)?;
+        out.serialize_field("prev", &true)?;
         out.end()
     }
 }

@@ -120,21 +120,14 @@ fn operation() -> impl Strategy<Value = TxnOp> {
         (bytes(), bytes()).prop_map(|(start, end)| Selector::Range { start, end: Some(end) }),
     ];
     let limit = proptest::option::of(0_u64..1 << 53);
-    let put = (bytes(), proptest::option::of(bytes()), limit.clone(), any::<bool>());
-    let put = put.prop_map(|(key, value, lease, prev)| {
-        let keep_value = value.is_none();
-        let keep_lease = lease.is_none();
-        TxnPut { key, value: value.unwrap_or_default(), lease: lease.unwrap_or(0), keep_value, keep_lease, prev }
-    });
-    let get = (selector.clone(), limit.clone(), any::<bool>(), limit);
-    let get = get.prop_map(|(selector, limit, keys_only, revision)| {
-        let options = super::QueryOptions { revision, ..super::QueryOptions::default() };
-        TxnGet { selector, limit, keys_only, options }
-    });
     prop_oneof![
-        put.prop_map(TxnOp::Put),
-        get.prop_map(TxnOp::Get),
-        (selector, any::<bool>()).prop_map(|(selector, prev)| TxnOp::Delete(TxnDelete { selector, prev })),
+        (bytes(), bytes(), 0_u64..1 << 53).prop_map(|(key, value, lease)| TxnOp::Put(TxnPut { key, value, lease })),
+        (selector.clone(), limit, any::<bool>()).prop_map(|(selector, limit, keys_only)| TxnOp::Get(TxnGet {
+            selector,
+            limit,
+            keys_only
+        })),
+        selector.prop_map(|selector| TxnOp::Delete(TxnDelete { selector })),
     ]
 }
 

@@ -547,12 +547,7 @@ async fn a_prefix_larger_than_a_transaction_is_restored_and_a_partial_restore_re
     let (lease, prefix) = (client.grant_lease(900).await.unwrap().value.id, KeyRange::prefix("p/").unwrap());
     let put = |number: u64| {
         let lease = if number.is_multiple_of(1_000) { lease } else { 0 };
-        TxnOp::Put(TxnPut {
-            key: format!("p/{number:04}").into(),
-            value: number.to_string().into(),
-            lease,
-            ..TxnPut::default()
-        })
+        TxnOp::Put(TxnPut { key: format!("p/{number:04}").into(), value: number.to_string().into(), lease })
     };
     for first in (0..2_500).step_by(500) {
         let request = TxnRequest { success: (first..first + 500).map(put).collect(), ..TxnRequest::default() };

@@ -3,8 +3,8 @@
 use crate::state::{self, Change, VersionedRecord};
 use crate::types::{Key, LeaseId, Revision, WallTime};
 use crate::wire::{
-    DeletedReply, GetReply, GrantedReply, HistoryPage, KeyVersion, NestedTxnReply, OlderVersions, PutReply, Record,
-    TxnOpReply, TxnPutReply, TxnReply, VersionKind, WatchEvent,
+    DeletedReply, DeletedWithPrevReply, GetReply, GrantedReply, HistoryPage, KeyVersion, NestedTxnReply, OlderVersions,
+    PutReply, QueryReply, Record, TxnOpReply, TxnReply, UpdatedReply, VersionKind, WatchEvent,
 };
 
 impl PutReply {
@@ -106,25 +106,23 @@ impl From<state::OpReply> for TxnOpReply {
             records.into_iter().map(|record| Record::from_state(record, keys_only)).collect::<Vec<_>>()
         };
         match reply {
-            state::OpReply::Put { key, meta } => {
-                Self::Put(TxnPutReply { put: PutReply::from_state(key, meta), prev: None })
-            }
+            state::OpReply::Put { key, meta } => Self::Put(PutReply::from_state(key, meta)),
             state::OpReply::Get { records, count, keys_only } => {
-                Self::Get(GetReply { count, more: None, items: items(records, keys_only) })
+                Self::Get(GetReply { count, items: items(records, keys_only) })
             }
-            state::OpReply::Delete { deleted } => Self::Delete(DeletedReply { deleted, prev: None }),
+            state::OpReply::Delete { deleted } => Self::Delete(DeletedReply { deleted }),
             state::OpReply::Updated { key, meta, previous } => {
-                let prev = Some(Record::from_state(previous, false));
-                Self::Put(TxnPutReply { put: PutReply::from_state(key, meta), prev })
+                let prev = Record::from_state(previous, false);
+                Self::Updated(UpdatedReply { put: PutReply::from_state(key, meta), prev })
             }
             state::OpReply::Found { records, count, more, keys_only } => {
-                Self::Get(GetReply { count, more: Some(more), items: items(records, keys_only) })
+                Self::Found(QueryReply { count, more, items: items(records, keys_only) })
             }
             state::OpReply::Taken { records } => {
-                Self::Delete(DeletedReply { deleted: records.len() as u64, prev: Some(items(records, false)) })
+                Self::Taken(DeletedWithPrevReply { deleted: records.len() as u64, prev: items(records, false) })
             }
             state::OpReply::Granted { lease } => Self::Grant(GrantedReply { lease: lease.get() }),
-            state::OpReply::Revoked { deleted, .. } => Self::Revoke(DeletedReply { deleted, prev: None }),
+            state::OpReply::Revoked { deleted, .. } => Self::Revoke(DeletedReply { deleted }),
             state::OpReply::Txn { succeeded, responses } => {
                 Self::Txn(NestedTxnReply { succeeded, responses: responses.into_iter().map(Into::into).collect() })
             }

@@ -6,8 +6,8 @@ use crate::state::{self, Span};
 use crate::types::limits::{PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX, TXN_BYTES_MAX, TXN_OPERATIONS_MAX};
 use crate::types::{self, Key, LeaseId, Revision};
 use crate::wire::{
-    Compare, CompareOperator, CompareTarget, Invalid, QueryOptions, RANGE_IN_RANGE, SortBy, SortOrder, TxnDelete,
-    TxnGet, TxnOp, TxnPut, TxnRequest,
+    Compare, CompareOperator, CompareTarget, Invalid, RANGE_IN_RANGE, SortBy, SortOrder, TxnGet, TxnOp, TxnQuery,
+    TxnRequest, TxnUpdate,
 };
 
 impl TxnRequest {
@@ -97,26 +97,23 @@ impl TxnOp {
     /// Converts the operation to the state machine's type, and checks the limits of a single operation.
     fn into_state(self, value_bytes_max: usize) -> Result<state::TxnOp, Invalid> {
         match self {
-            Self::Put(TxnPut { key, value, lease, keep_value, keep_lease, prev }) => {
-                check_value(&value, value_bytes_max)?;
-                let key = Key::new(key).map_err(Invalid::key)?;
-                let lease = LeaseId::new(lease);
-                if !keep_value && !keep_lease && !prev {
-                    return Ok(state::TxnOp::Put { key, value, lease });
-                }
-                let value = (!keep_value).then_some(value);
-                let lease = (!keep_lease).then_some(lease);
-                Ok(state::TxnOp::Update { key, value, lease, previous: prev })
+            Self::Put(put) => {
+                check_value(&put.value, value_bytes_max)?;
+                let key = Key::new(put.key).map_err(Invalid::key)?;
+                Ok(state::TxnOp::Put { key, value: put.value, lease: LeaseId::new(put.lease) })
             }
-            Self::Get(get) if get.options == QueryOptions::default() => {
+            Self::Update(TxnUpdate { key, value, lease, prev }) => {
+                value.as_ref().map_or(Ok(()), |value| check_value(value, value_bytes_max))?;
+                let key = Key::new(key).map_err(Invalid::key)?;
+                Ok(state::TxnOp::Update { key, value, lease: lease.map(LeaseId::new), previous: prev })
+            }
+            Self::Get(get) => {
                 let limit = get.limit()?;
                 Ok(state::TxnOp::Get { selector: get.selector.into_state()?, limit, keys_only: get.keys_only })
             }
-            Self::Get(get) => Ok(state::TxnOp::Query(Box::new(get.into_query()?))),
-            Self::Delete(TxnDelete { selector, prev }) => {
-                let selector = selector.into_state()?;
-                Ok(if prev { state::TxnOp::Take { selector } } else { state::TxnOp::Delete { selector } })
-            }
+            Self::Query(query) => Ok(state::TxnOp::Query(Box::new(query.into_state()?))),
+            Self::Delete(delete) => Ok(state::TxnOp::Delete { selector: delete.selector.into_state()? }),
+            Self::Take(take) => Ok(state::TxnOp::Take { selector: take.selector.into_state()? }),
             Self::Txn(txn) => match txn.into_parts(value_bytes_max) {
                 Ok(txn) => Ok(state::TxnOp::Txn(Box::new(txn))),
                 Err(invalid) => Err(Invalid { detail: format!("txn.{}", invalid.detail), ..invalid }),
@@ -139,15 +136,17 @@ impl TxnGet {
         let allowed = (1..=PAGE_RECORDS_MAX as u64).contains(&limit).then(|| u32::try_from(limit).ok()).flatten();
         allowed.ok_or_else(|| Invalid::request(format!("`limit` is {limit}; 1 to {PAGE_RECORDS_MAX} are allowed")))
     }
+}
 
-    fn into_query(self) -> Result<state::Query, Invalid> {
-        let options = self.options;
+impl TxnQuery {
+    fn into_state(self) -> Result<state::Query, Invalid> {
+        let Self { get, options } = self;
         let revision = |revision: Option<u64>| Revision::new(revision.unwrap_or_default());
         let span = |min, max| Span { min: revision(min), max: revision(max) };
         Ok(state::Query {
-            limit: if options.count_only { 0 } else { self.limit()? },
-            selector: self.selector.into_state()?,
-            keys_only: self.keys_only,
+            limit: if options.count_only { 0 } else { get.limit()? },
+            selector: get.selector.into_state()?,
+            keys_only: get.keys_only,
             revision: revision(options.revision),
             modified: span(options.min_mod_revision, options.max_mod_revision),
             created: span(options.min_create_revision, options.max_create_revision),

@@ -17,7 +17,7 @@ use crate::client::{Client, Expiry, ListOptions, Precondition, WriteOptions};
 use crate::config::{Span, wait};
 use crate::types::limits::PAGE_RECORDS_DEFAULT;
 use crate::types::{KeyRange, LeaseId, Revision};
-use crate::wire::{Record, TxnOpReply, TxnPutReply, TxnRequest};
+use crate::wire::{GetReply, PutReply, QueryReply, Record, TxnOpReply, TxnRequest};
 
 /// Write a value
 #[derive(Debug, clap::Args)]
@@ -302,20 +302,22 @@ fn show(out: &mut Output, responses: &[TxnOpReply], indent: &str) -> Result<(), 
             out.line(&format!("{indent}  {}\t{}", readable(&record.key), readable(value)))
         })
     };
+    let put = |put: &PutReply| format!("{indent}put {} version {}", readable(&put.key), put.version);
     for response in responses {
         match response {
-            TxnOpReply::Put(TxnPutReply { put, prev }) => {
-                let instead = if prev.is_some() { " instead of" } else { "" };
-                out.line(&format!("{indent}put {} version {}{instead}", readable(&put.key), put.version))?;
-                records(out, prev.as_slice())?;
+            TxnOpReply::Put(reply) => out.line(&put(reply))?,
+            TxnOpReply::Delete(deleted) => out.line(&format!("{indent}deleted {}", deleted.deleted))?,
+            TxnOpReply::Get(GetReply { count, items }) | TxnOpReply::Found(QueryReply { count, items, .. }) => {
+                out.line(&format!("{indent}got {count}"))?;
+                records(out, items)?;
             }
-            TxnOpReply::Get(get) => {
-                out.line(&format!("{indent}got {}", get.count))?;
-                records(out, &get.items)?;
+            TxnOpReply::Updated(updated) => {
+                out.line(&format!("{} instead of", put(&updated.put)))?;
+                records(out, std::slice::from_ref(&updated.prev))?;
             }
-            TxnOpReply::Delete(delete) => {
-                out.line(&format!("{indent}deleted {}", delete.deleted))?;
-                records(out, delete.prev.as_deref().unwrap_or_default())?;
+            TxnOpReply::Taken(taken) => {
+                out.line(&format!("{indent}deleted {}", taken.deleted))?;
+                records(out, &taken.prev)?;
             }
             TxnOpReply::Grant(granted) => out.line(&format!("{indent}granted lease {}", granted.lease))?,
             TxnOpReply::Revoke(ended) => out.line(&format!("{indent}revoked a lease, deleted {}", ended.deleted))?,

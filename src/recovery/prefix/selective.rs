@@ -77,7 +77,7 @@ async fn write(writer: &mut Writer, comparison: &Arc<Comparison>, part: &[Planne
         base.compare.extend(target.map(|target| Compare { key: key.clone(), target, op: CompareOperator::Equal }));
         match value_bytes {
             Some(_) => put_keys.push(Key::new(key.clone()).expect("the key was read from the archived state")),
-            None => base.success.push(TxnOp::Delete(TxnDelete { selector: Selector::Key(key.clone()), prev: false })),
+            None => base.success.push(TxnOp::Delete(TxnDelete { selector: Selector::Key(key.clone()) })),
         }
     }
     let comparison = Arc::clone(comparison);

@@ -127,12 +127,7 @@ impl Writer {
     fn transaction(&self, batch: &Batch, mut request: TxnRequest) -> TxnRequest {
         let put = |record: &Record| {
             let lease = self.leases.get(&record.meta.lease).map_or(0, |lease| lease.get());
-            TxnOp::Put(TxnPut {
-                key: record.key.as_bytes().clone(),
-                value: record.value.clone(),
-                lease,
-                ..TxnPut::default()
-            })
+            TxnOp::Put(TxnPut { key: record.key.as_bytes().clone(), value: record.value.clone(), lease })
         };
         request.success.extend(batch.records.iter().map(put));
         request

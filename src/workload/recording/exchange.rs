@@ -19,7 +19,7 @@ use super::super::history::{
     ListResponse, ListedRecord, MALFORMED_ANSWER, Outcome, Put, PutResponse, Record, Response, TxnResponse, TxnResult,
 };
 use super::super::plan::{Endpoint, PATH};
-use crate::wire::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnPutReply, TxnReply};
+use crate::wire::{Code, DeleteReply, Listing, OutcomeKind, Problem, PutReply, TxnOpReply, TxnReply};
 
 /// The request of an operation. `cursor` is the previous page's cursor when a listing continues.
 pub(super) fn request(
@@ -197,7 +197,7 @@ fn txn(body: &Bytes) -> Option<Response> {
     let reply: TxnReply = json(body)?;
     let responses = reply.responses.into_iter().map(|response| {
         Some(match response {
-            TxnOpReply::Put(TxnPutReply { put, .. }) => {
+            TxnOpReply::Put(put) => {
                 TxnResponse::Put { create_revision: Some(put.create_revision), version: Some(put.version) }
             }
             TxnOpReply::Delete(delete) => TxnResponse::Delete { deleted: delete.deleted > 0 },
@@ -214,7 +214,12 @@ fn txn(body: &Bytes) -> Option<Response> {
                 TxnResponse::Get { record }
             }
             // The recorder sends no such operations.
-            TxnOpReply::Txn(_) | TxnOpReply::Grant(_) | TxnOpReply::Revoke(_) => return None,
+            TxnOpReply::Updated(_)
+            | TxnOpReply::Found(_)
+            | TxnOpReply::Taken(_)
+            | TxnOpReply::Txn(_)
+            | TxnOpReply::Grant(_)
+            | TxnOpReply::Revoke(_) => return None,
         })
     });
     Some(Response::Txn(TxnResult {

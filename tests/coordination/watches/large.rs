@@ -44,7 +44,7 @@ async fn pages_are_bounded_by_their_encoded_size_and_a_mirror_copies_them() {
 async fn json_escaping_pushes_neither_a_transaction_nor_its_watch_message_over_the_size_limit() {
     let node = support::single_node().await;
     let value = bytes::Bytes::from(vec![0; 3_000_000]);
-    let put = |key: &'static str| TxnOp::Put(TxnPut { key: key.into(), value: value.clone(), ..TxnPut::default() });
+    let put = |key: &'static str| TxnOp::Put(TxnPut { key: key.into(), value: value.clone(), lease: 0 });
     let request = TxnRequest { success: vec![put("a"), put("b")], ..TxnRequest::default() };
     let client = client([&node.url[..]]);
     client.txn(&request, WriteOptions::default()).await.unwrap();

@@ -72,12 +72,13 @@ impl Client {
         self.change_backups(Method::PATCH, name, options, Some(patch)).await
     }
 
-    /// Removes a backup target that was added through the API. Its archive is kept.
+    /// Removes a backup target that was added through the API. Its archive is kept. With `force`, a node with 0.4.0
+    /// proceeds although a member is down.
     ///
     /// # Errors
     /// [`Error`]; with [`Error::OutcomeUnknown`] the change may have been applied.
-    pub async fn remove_backup(&self, name: &str) -> Result<Response<BackupChangeReply>, Error> {
-        self.change_backups(Method::DELETE, name, BackupChangeOptions::default(), None).await
+    pub async fn remove_backup(&self, name: &str, force: bool) -> Result<Response<BackupChangeReply>, Error> {
+        self.change_backups(Method::DELETE, name, BackupChangeOptions { dry_run: false, force }, None).await
     }
 
     async fn change_backups(

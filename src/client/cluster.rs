@@ -13,9 +13,9 @@ use super::call::Call;
 use super::{Client, Error, Response};
 use crate::types::{NodeId, Revision};
 use crate::wire::{
-    AddMemberRequest, AddWitnessRequest, BootstrapReply, BootstrapRequest, ClusterEventsReply, ClusterReply,
-    CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest, MemberChangeReply, SeriesReply,
-    StatusReply, TransferPreview, UpdateMemberRequest, VerifyReply,
+    AddMemberRequest, AddWitnessRequest, BootstrapReply, BootstrapRequest, ClusterEventsReply, ClusterOverview,
+    ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
+    MemberChangeReply, SeriesReply, StatusReply, TransferPreview, UpdateMemberRequest, VerifyReply,
 };
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -29,11 +29,19 @@ impl Client {
         self.call(Call::read(Method::GET, "/v1/status".to_owned())).await?.json()
     }
 
-    /// The status of the cluster: its members, zones and witness.
+    /// The status of the cluster and its members.
     ///
     /// # Errors
     /// [`Error`].
     pub async fn cluster(&self) -> Result<Response<ClusterReply>, Error> {
+        self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
+    }
+
+    /// [`Self::cluster`], with the zones and the witness.
+    ///
+    /// # Errors
+    /// [`Error`].
+    pub async fn cluster_overview(&self) -> Result<Response<ClusterOverview>, Error> {
         self.call(Call::read(Method::GET, "/v1/cluster".to_owned())).await?.json()
     }
 

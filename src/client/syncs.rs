@@ -103,6 +103,14 @@ impl Client {
         self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/{}", action.as_str()))).await?.json()
     }
 
+    /// Starts a switchover with `force=true`, which only a node with 0.4.0 below format level 12 needs.
+    ///
+    /// # Errors
+    /// As [`Self::control_sync`].
+    pub async fn force_switch(&self, name: &Name) -> Result<Response<SyncInfo>, Error> {
+        self.call(Call::write(Method::POST, format!("/v1/syncs/{name}/switch?force=true"))).await?.json()
+    }
+
     /// Makes a mirror copy the users of its source, or stop that.
     pub(crate) async fn set_copying_users(&self, name: &Name, copies: bool) -> Result<Response<SyncInfo>, Error> {
         let action = if copies { "copy-users" } else { "stop-copying-users" };

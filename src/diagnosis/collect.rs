@@ -18,14 +18,15 @@ pub(crate) async fn examine<E: From<Error>>(
     endpoints: &[String],
     connect: impl Fn(&str) -> Result<Client, E>,
 ) -> Result<Diagnosis, E> {
-    let cluster = client.cluster().await?.value;
-    let reports = collect_reports(&cluster, endpoints, connect).await?;
+    let overview = client.cluster_overview().await?.value;
+    let reports = collect_reports(&overview.cluster, endpoints, connect).await?;
     // Only an administrator gets settings. Another user's request for the backups would be denied and audited.
-    let is_admin = |report: &MemberReport| report.status.cluster_id == cluster.cluster_id && report.settings.is_some();
+    let is_admin =
+        |report: &MemberReport| report.status.cluster_id == overview.cluster.cluster_id && report.settings.is_some();
     let is_admin = reports.values().any(is_admin);
     let backups = if is_admin { Box::pin(client.backups()).await.ok() } else { None };
-    let relayed = relayed_alarms(client, &cluster, &reports).await;
-    let mut diagnosis = checks::assemble(&cluster, reports, backups.as_ref().map(|reply| &reply.value), &relayed);
+    let relayed = relayed_alarms(client, &overview.cluster, &reports).await;
+    let mut diagnosis = checks::assemble(&overview, reports, backups.as_ref().map(|reply| &reply.value), &relayed);
     if is_admin {
         Box::pin(check_mirrors(client, &mut diagnosis)).await;
     }

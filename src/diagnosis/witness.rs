@@ -1,10 +1,10 @@
 //! Describes the witness for `status`, `member list` and `doctor`.
 
-use crate::wire::ClusterReply;
+use crate::wire::ClusterOverview;
 
 /// One sentence on the witness and on which zones can fail; `None` without a witness.
-pub(crate) fn describe(cluster: &ClusterReply) -> Option<String> {
-    let witness = cluster.witness.as_ref()?;
+pub(crate) fn describe(ClusterOverview { cluster, zones, witness }: &ClusterOverview) -> Option<String> {
+    let witness = witness.as_ref()?;
     let name = |id: &u64| {
         let member = cluster.members.iter().find(|member| member.id == *id);
         member.map_or_else(|| format!("member {id}"), |member| member.name.clone())
@@ -20,7 +20,7 @@ pub(crate) fn describe(cluster: &ClusterReply) -> Option<String> {
     if !witness.unreachable_from.is_empty() {
         facts.push(format!("{} can't use it (see 'quorate alarms')", names(&witness.unreachable_from)));
     }
-    let zones = || cluster.zones.iter().filter(|zone| zone.reachable_voters > 0 && !zone.zone.is_empty());
+    let zones = || zones.iter().filter(|zone| zone.reachable_voters > 0 && !zone.zone.is_empty());
     let spare: Vec<&str> = zones().filter(|zone| zone.may_fail_now).map(|zone| zone.zone.as_str()).collect();
     if !spare.is_empty() {
         facts.push(format!("{} can fail", spare.join(" or ")));

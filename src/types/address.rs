@@ -118,6 +118,12 @@ impl fmt::Display for HostPort {
 pub struct BaseUrl(String);
 
 impl BaseUrl {
+    /// The URL of a listener that clients can reach at the address it listens on.
+    #[must_use]
+    pub fn of(address: &HostPort) -> Self {
+        Self(format!("http://{address}"))
+    }
+
     /// The text, without a trailing slash.
     #[must_use]
     pub fn as_str(&self) -> &str {

@@ -307,8 +307,18 @@ pub struct ClusterReply {
     pub view: ViewSource,
     /// The members by id.
     pub members: Vec<MemberInfo>,
-    /// The quorum status. It counts a witness as a voter.
+    /// The quorum status.
     pub quorum: QuorumInfo,
+}
+
+/// The status of the cluster, with its zones and its witness.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[schema(as = ClusterWithZones)]
+#[non_exhaustive]
+pub struct ClusterOverview {
+    /// The members and the quorum. The quorum counts a witness as a voter.
+    #[serde(flatten)]
+    pub cluster: ClusterReply,
     /// One entry per zone, by name. Members without a zone are listed under an empty name.
     #[serde(default)]
     #[schema(required)]
@@ -430,8 +440,10 @@ pub struct ZoneStatus {
 }
 
 impl ClusterReply {
-    /// Computes [`Self::zones`] from the members and the quorum, without the vote of a witness.
-    pub(crate) fn count_zones(&self) -> Vec<ZoneStatus> {
+    /// One entry per zone, by name. Members without a zone are listed under an empty name. With a witness, only
+    /// [`ClusterOverview::zones`] is exact.
+    #[must_use]
+    pub fn zones(&self) -> Vec<ZoneStatus> {
         let mut zones: BTreeMap<&str, ZoneStatus> = BTreeMap::new();
         for member in &self.members {
             let zone = zones.entry(&member.zone).or_default();
@@ -468,17 +480,8 @@ mod tests {
         let down = |zone| (zone, "voter", false);
         let members = [up("a"), up("a"), up("b"), down("b"), up("c"), ("d", "learner", true)].map(member).to_vec();
         let quorum = QuorumInfo::of(&members);
-        let cluster = ClusterReply {
-            cluster_id: 1,
-            term: 1,
-            leader: None,
-            view: ViewSource::Local,
-            members,
-            quorum,
-            zones: Vec::new(),
-            witness: None,
-        };
-        let zones = cluster.count_zones();
+        let cluster = ClusterReply { cluster_id: 1, term: 1, leader: None, view: ViewSource::Local, members, quorum };
+        let zones = cluster.zones();
         let judged: Vec<_> = zones.iter().map(|zone| (zone.zone.as_str(), zone.may_fail, zone.may_fail_now)).collect();
         assert_eq!(judged, [("a", true, false), ("b", true, true), ("c", true, true), ("d", true, true)]);
         assert_eq!((zones[1].voters, zones[1].reachable_voters, zones[3].voters, zones[3].learners), (2, 1, 0, 1));

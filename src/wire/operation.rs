@@ -98,13 +98,36 @@ impl TryFrom<TxnOpFields> for TxnOp {
     }
 }
 
+/// Lets an operation without further options be deserialized on its own, outside a [`TxnOp`].
+macro_rules! plain {
+    ($type:ident, $fields:ident, $variant:ident) => {
+        impl TryFrom<$fields> for $type {
+            type Error = String;
+
+            fn try_from(raw: $fields) -> Result<Self, String> {
+                match TxnOp::try_from(raw)? {
+                    TxnOp::$variant(plain) => Ok(plain),
+                    _ => {
+                        Err(concat!("the operation has fields that ", stringify!($type), " lacks; parse it as a TxnOp")
+                            .to_owned())
+                    }
+                }
+            }
+        }
+    };
+}
+plain!(TxnPut, TxnPutFields, Put);
+plain!(TxnGet, TxnGetFields, Get);
+plain!(TxnDelete, TxnDeleteFields, Delete);
+
 schema_of!(TxnOp, TxnOpSchema, "TxnOp");
 schema_of!(TxnPut, TxnPutFields, "TxnPut");
 schema_of!(TxnGet, TxnGetFields, "TxnGet");
 schema_of!(TxnDelete, TxnDeleteFields, "TxnDelete");
 
 /// A put inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "TxnPutFields")]
 pub struct TxnPut {
     /// The key.
     pub key: Bytes,
@@ -214,7 +237,8 @@ impl Serialize for TxnUpdate {
 }
 
 /// A read inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "TxnGetFields")]
 pub struct TxnGet {
     /// Which keys.
     pub selector: Selector,
@@ -416,7 +440,8 @@ impl Serialize for TxnQuery {
 }
 
 /// A delete inside a transaction.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "TxnDeleteFields")]
 pub struct TxnDelete {
     /// Which keys.
     pub selector: Selector,

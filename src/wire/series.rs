@@ -26,6 +26,8 @@ pub struct SeriesReply {
 pub enum SeriesStatus {
     /// The member reported its series.
     Ok,
+    /// It keeps no series.
+    Older,
     /// It did not respond in time.
     #[serde(other)]
     Silent,

@@ -9,8 +9,9 @@ use crate::node::{self, Change, ClusterStatus, WitnessStatus};
 use crate::state;
 use crate::types::{DesiredRole, NodeId, build};
 use crate::wire::{
-    AddWitnessRequest, AlarmInfo, ClusterReply, FormatInfo, MemberInfo, MemberRole, NodeRole, PeerInfo, PendingChange,
-    QuorumInfo, QuotaInfo, SizesInfo, StatusReply, Timers, TransferPreview, ViewSource, WitnessInfo,
+    AddWitnessRequest, AlarmInfo, ClusterOverview, ClusterReply, FormatInfo, MemberInfo, MemberRole, NodeRole,
+    PeerInfo, PendingChange, QuorumInfo, QuotaInfo, SizesInfo, StatusReply, Timers, TransferPreview, ViewSource,
+    WitnessInfo,
 };
 
 impl From<node::Role> for NodeRole {
@@ -111,8 +112,6 @@ impl From<node::ClusterStatus> for ClusterReply {
             },
             quorum: QuorumInfo::of(&members),
             members,
-            zones: Vec::new(),
-            witness: None,
         }
     }
 }
@@ -157,10 +156,10 @@ impl AddWitnessRequest {
     }
 }
 
-impl ClusterReply {
+impl ClusterOverview {
     pub(crate) fn new(status: ClusterStatus, witness: Option<WitnessStatus>) -> Self {
-        let mut cluster = Self::from(status);
-        let Some(witness) = witness else { return Self { zones: cluster.count_zones(), ..cluster } };
+        let mut cluster = ClusterReply::from(status);
+        let Some(witness) = witness else { return Self { zones: cluster.zones(), cluster, witness: None } };
         let reachable_outside = |zone: Option<&str>| -> BTreeSet<NodeId> {
             let voters = cluster.members.iter().filter(|member| member.role == MemberRole::Voter && member.reachable);
             voters.filter(|voter| Some(voter.zone.as_str()) != zone).map(|voter| NodeId::new(voter.id)).collect()
@@ -172,7 +171,7 @@ impl ClusterReply {
         let needed = voters / 2 + 1;
         let spare = if replicas.is_empty() { reachable.saturating_sub(needed) } else { 0 };
         cluster.quorum = QuorumInfo { voters, needed, reachable, spare };
-        let mut zones = cluster.count_zones();
+        let mut zones = cluster.zones();
         for zone in &mut zones {
             zone.may_fail_now = votes(reachable_outside(Some(&zone.zone))) >= needed;
         }
@@ -185,6 +184,6 @@ impl ClusterReply {
             replicas: replicas.into_iter().map(NodeId::get).collect(),
             unreachable_from: reachable_outside(None).into_iter().filter(has_error).map(NodeId::get).collect(),
         };
-        Self { zones, witness: Some(witness), ..cluster }
+        Self { cluster, zones, witness: Some(witness) }
     }
 }

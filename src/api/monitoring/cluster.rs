@@ -7,7 +7,7 @@ use crate::node::ClusterEvent;
 use crate::state::Level;
 use crate::types::NodeId;
 use crate::wire::{
-    AnyTransferReply, ClusterEventInfo, ClusterEventsReply, ClusterReply, LeaderReply, LeaderRequest, LevelReply,
+    AnyTransferReply, ClusterEventInfo, ClusterEventsReply, ClusterOverview, LeaderReply, LeaderRequest, LevelReply,
     LevelRequest, SettingsReply, StatusReply, TransferPreview,
 };
 
@@ -27,14 +27,14 @@ pub(in crate::api) fn get_status(api: &Api, call: &Call) -> Result<Response, Fai
 ///
 /// Any node returns the leader's view. If no leader responds, the node returns its own view, and `view` is `local`.
 #[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses(
-    (status = 200, description = "the members and their status", body = ClusterReply),
+    (status = 200, description = "the members and their status", body = ClusterOverview),
     (status = 503, description = "not_ready: the cluster is not bootstrapped yet, or the node is starting"),
 ))]
 pub(in crate::api) async fn get_cluster(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let cluster = api.service().monitoring.cluster(&call.caller).await?;
     let witness = api.service().monitoring.witness(&call.caller, &cluster).await?;
-    json(StatusCode::OK, &ClusterReply::new(cluster, witness))
+    json(StatusCode::OK, &ClusterOverview::new(cluster, witness))
 }
 
 /// Transfer leadership

@@ -80,9 +80,9 @@ pub(in crate::cli) struct Remove {
     /// Name of the backup target
     #[arg(value_name = "NAME")]
     name: String,
-    /// Has no effect
-    #[arg(long = "force", hide = true)]
-    _force: bool,
+    /// Make a node with 0.4.0 proceed although a member is down
+    #[arg(long, hide = true)]
+    force: bool,
 }
 
 /// The flags that `add` and `set` share.
@@ -136,7 +136,7 @@ impl Set {
 
 impl Remove {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<(), Failure> {
-        print(global, &global.client()?.remove_backup(&self.name).await?.value)
+        print(global, &global.client()?.remove_backup(&self.name, self.force).await?.value)
     }
 }
 

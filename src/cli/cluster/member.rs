@@ -9,8 +9,8 @@ use crate::cli::support::connect::Global;
 use crate::client::MemberOptions;
 use crate::types::{BaseUrl, HostPort, Name, NodeId};
 use crate::wire::{
-    AddMemberRequest, AddWitnessRequest, ClusterReply, MemberChangeReply, MemberInfo, MemberRole, PendingChange,
-    QuorumReport, UpdateMemberRequest, ViewSource,
+    AddMemberRequest, AddWitnessRequest, ClusterOverview, ClusterReply, MemberChangeReply, MemberInfo, MemberRole,
+    PendingChange, QuorumReport, UpdateMemberRequest, ViewSource,
 };
 
 /// List, add, remove and update cluster members
@@ -171,9 +171,10 @@ impl MemberCommand {
             Self::Add(add) => add.run(global).await,
             Self::Remove(MemberRemove { member, how }) => {
                 let client = global.client()?;
-                let cluster = client.cluster().await?.value;
+                let overview = client.cluster_overview().await?.value;
                 // A member can have the name "witness" too.
-                let id = find(&cluster, &member).or_else(|error| find_witness(&cluster, &member).ok_or(error))?;
+                let id =
+                    find(&overview.cluster, &member).or_else(|error| find_witness(&overview, &member).ok_or(error))?;
                 let reply = client.remove_member(id, how.into()).await?.value;
                 let done =
                     if reply.done { "is removed" } else { "is demoted, and will be removed once it has been notified" };
@@ -208,14 +209,14 @@ impl MemberAdd {
             let (name, value) = option.split_once('=').ok_or_else(invalid)?;
             witness.options.insert(name.to_owned(), value.to_owned());
         }
-        let cluster = client.cluster().await?.value;
+        let overview = client.cluster_overview().await?.value;
         // An interrupted replacement leaves no witness, and must be repeatable.
         if let Some(old) =
-            self.replaces.filter(|old| cluster.witness.is_some() || (old != "witness" && old.parse::<u64>().is_err()))
+            self.replaces.filter(|old| overview.witness.is_some() || (old != "witness" && old.parse::<u64>().is_err()))
         {
             let refusal =
                 || Failure::refused(format!("{old} is not the witness; a witness can replace only 'witness'"));
-            witness.replaces = Some(find_witness(&cluster, &old).ok_or_else(refusal)?.get());
+            witness.replaces = Some(find_witness(&overview, &old).ok_or_else(refusal)?.get());
         }
         show(global, "the witness", &client.add_witness(&witness, self.how.dry_run).await?.value, "is a voter")
     }
@@ -281,10 +282,11 @@ fn quorum_row(when: &str, report: &QuorumReport) -> Vec<String> {
 }
 
 async fn list(global: &Global) -> Result<(), Failure> {
-    let cluster = &global.client()?.cluster().await?.value;
+    let overview = global.client()?.cluster_overview().await?.value;
+    let cluster = &overview.cluster;
     let mut out = global.out();
     if out.format == Format::Json {
-        out.json(cluster)?;
+        if overview.witness.is_some() { out.json(&overview) } else { out.json(cluster) }?;
         return out.finish();
     }
     let columns = ["ID", "NAME", "ROLE", "ZONE", "PRIORITY", "PEER", "CLIENT", "REACHABLE", "LAG", "RTT", "VERSION"];
@@ -313,7 +315,7 @@ async fn list(global: &Global) -> Result<(), Failure> {
     }
     out.table(&columns, rows)?;
     out.finish()?;
-    if let Some(witness) = crate::diagnosis::witness::describe(cluster) {
+    if let Some(witness) = crate::diagnosis::witness::describe(&overview) {
         note(&witness);
     }
     if cluster.view == ViewSource::Local {
@@ -322,8 +324,8 @@ async fn list(global: &Global) -> Result<(), Failure> {
     Ok(())
 }
 
-fn find_witness(cluster: &ClusterReply, wanted: &str) -> Option<NodeId> {
-    let id = cluster.witness.as_ref()?.id;
+fn find_witness(overview: &ClusterOverview, wanted: &str) -> Option<NodeId> {
+    let id = overview.witness.as_ref()?.id;
     (wanted == "witness" || wanted == id.to_string()).then(|| NodeId::new(id))
 }
 
@@ -438,16 +440,7 @@ mod tests {
         };
         let members: Vec<_> = members.iter().map(member).collect();
         let quorum = QuorumInfo::of(&members);
-        ClusterReply {
-            cluster_id: 1,
-            term: 1,
-            leader: None,
-            view: ViewSource::Local,
-            members,
-            quorum,
-            zones: Vec::new(),
-            witness: None,
-        }
+        ClusterReply { cluster_id: 1, term: 1, leader: None, view: ViewSource::Local, members, quorum }
     }
 
     #[test]

@@ -197,8 +197,8 @@ impl Status {
 
 /// Ignores errors: the caller may lack the permission to list syncs.
 async fn note_witness_and_syncs(global: &Global, client: &Client) {
-    let (cluster, syncs) = futures::join!(client.cluster(), sync::known_to_leader(global));
-    cluster.iter().filter_map(|cluster| witness::describe(&cluster.value)).for_each(|text| note(&text));
+    let (overview, syncs) = futures::join!(client.cluster_overview(), sync::known_to_leader(global));
+    overview.iter().filter_map(|overview| witness::describe(&overview.value)).for_each(|text| note(&text));
     syncs.iter().flat_map(|reply| &reply.syncs).for_each(|one| note(&sync::describe(one)));
 }
 

@@ -17,7 +17,7 @@ use crate::clock;
 use crate::diagnosis::checks;
 use crate::diagnosis::report::{CertificateExpiry, MemberReport};
 use crate::types::{Name, has_endpoint};
-use crate::wire::{AlarmsReply, ClusterReply, Code, StatusReply, ViewSource};
+use crate::wire::{AlarmsReply, ClusterOverview, Code, StatusReply, ViewSource};
 
 /// The size limits of one response and of all responses together, in bytes.
 const RESPONSE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -93,7 +93,7 @@ struct Node {
     report: MemberReport,
     status: String,
     cluster: Result<String, RequestError>,
-    view: Option<ClusterReply>,
+    view: Option<ClusterOverview>,
 }
 
 /// The bytes left of the total size limit for responses.
@@ -152,7 +152,7 @@ impl Node {
 
     /// Ranks the node as a source of cluster-wide documents. A higher rank is preferred.
     fn rank(&self) -> Option<(bool, u64, bool)> {
-        let view = self.view.as_ref()?;
+        let view = &self.view.as_ref()?.cluster;
         Some((view.view == ViewSource::Leader, view.term, view.leader == Some(self.report.status.id)))
     }
 }
@@ -220,7 +220,7 @@ pub(super) async fn collect<E: From<RequestError> + fmt::Display>(
         collection.add(&names[at], &folder(at), &MEMBER_DOCUMENTS[1], node.cluster);
         reports.insert(node.url, node.report);
     }
-    match view.filter(|view| view.members.len() <= DISCOVERED_MAX) {
+    match view.filter(|view| view.cluster.members.len() <= DISCOVERED_MAX) {
         Some(view) => {
             let relayed = relayed.map(|reply| reply.alarms).unwrap_or_default();
             let diagnosis = checks::assemble(&view, reports, backups.as_ref(), &relayed);
@@ -248,7 +248,7 @@ async fn discover<E: From<RequestError> + fmt::Display>(
 
     // The name and URL of each member that some node lists, and that has not responded yet.
     let mut missing = BTreeMap::new();
-    for view in results.iter().flatten().filter_map(|node| node.view.as_ref()) {
+    for view in results.iter().flatten().filter_map(|node| Some(&node.view.as_ref()?.cluster)) {
         let members = view.members.iter().take(DISCOVERED_MAX);
         missing.extend(
             members.map(|member| ((view.cluster_id, member.id), (member.name.clone(), member.client_url.clone()))),

@@ -18,7 +18,7 @@ use crate::tls::ChainLink;
 use crate::types::escape::quoted;
 use crate::types::units::{format_duration, rfc3339};
 use crate::types::{AlarmName, WallTime, redact_url};
-use crate::wire::{AlarmInfo, BackupsReply, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
+use crate::wire::{AlarmInfo, BackupsReply, ClusterOverview, ClusterReply, MemberInfo, MemberRole, Timers, ViewSource};
 
 /// The minimum election timeout should be at least this many round trips.
 const ELECTION_PER_RTT: u64 = 10;
@@ -30,15 +30,15 @@ const CLOCK_OFFSET_MAX_MS: f64 = 500.0;
 /// `reports` are keyed by the URL at which the node responded. `backups` is absent if it could not be read.
 /// `relayed` are the alarms of all members, as one of them has collected them.
 pub(super) fn assemble(
-    cluster: &ClusterReply,
+    overview: &ClusterOverview,
     reports: BTreeMap<String, MemberReport>,
     backups: Option<&BackupsReply>,
     relayed: &[AlarmInfo],
 ) -> Diagnosis {
-    let unfinished = production::warnings(cluster, &reports, backups);
-    let mut diagnosis = diagnose_nodes(cluster, reports, relayed);
+    let unfinished = production::warnings(&overview.cluster, &reports, backups);
+    let mut diagnosis = diagnose_nodes(&overview.cluster, reports, relayed);
     diagnosis.warnings.extend(unfinished);
-    diagnosis.witness = witness::describe(cluster);
+    diagnosis.witness = witness::describe(overview);
     diagnosis
 }
 

@@ -12,7 +12,6 @@ use super::help::hints;
 use super::terminal;
 use crate::config::secret_file::MissingSecretFile;
 use crate::config::{ConfigError, etcd};
-use crate::node::RecoverError;
 use crate::types::{Sink, one_line, without_secrets};
 use crate::{client, migrate, recovery, workload};
 
@@ -53,10 +52,6 @@ impl Failure {
 
     pub(super) fn integrity(message: impl Into<String>) -> Self {
         Self::Line(Exit::Integrity, message.into())
-    }
-
-    pub(super) fn of_recovery(error: RecoverError) -> Self {
-        recovery::Error::from(error).into()
     }
 
     /// Appends a hint to the message.

@@ -68,12 +68,9 @@ impl Output {
         rows: impl IntoIterator<Item = Vec<String>>,
     ) -> Result<(), Failure> {
         let heading = (!columns.is_empty()).then(|| columns.iter().map(ToString::to_string).collect());
-        self.aligned(&heading.into_iter().chain(rows).collect::<Vec<_>>())
-    }
-
-    fn aligned(&mut self, rows: &[Vec<String>]) -> Result<(), Failure> {
+        let rows: Vec<Vec<String>> = heading.into_iter().chain(rows).collect();
         let mut widths: Vec<usize> = Vec::new();
-        for row in rows {
+        for row in &rows {
             widths.resize(widths.len().max(row.len()), 0);
             for (width, cell) in widths.iter_mut().zip(row) {
                 *width = (*width).max(escape::inline(cell).chars().count());
@@ -108,6 +105,11 @@ pub(super) fn print_text(text: &str) -> Result<(), Failure> {
 /// The value as text, or a dash if it is unknown.
 pub(super) fn known(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// The name that an enum's value has in JSON.
+pub(super) fn json_name(value: impl Serialize) -> String {
+    serde_json::json!(value).as_str().unwrap_or_default().to_owned()
 }
 
 /// A value as JSON text.

@@ -25,8 +25,8 @@ use crate::state::Grant;
 use crate::types::units::rfc3339_seconds;
 use crate::types::{InvalidValue, Name, UserName, WallTime};
 use crate::wire::{
-    NewTokenReply, NewTokenRequest, RangeRight, RightInfo, RoleDetails, RolePatch, RoleRights, Selector,
-    SetUserRequest, SignInRequest, UserPatch,
+    NewTokenRequest, RangeRight, RightInfo, RoleDetails, RolePatch, RoleRights, Selector, SetUserRequest,
+    SignInRequest, UserPatch,
 };
 
 /// Manage authentication and RBAC: users, roles and tokens
@@ -230,11 +230,6 @@ impl FromStr for PermissionArg {
     }
 }
 
-/// Prints a new token.
-fn print(global: &Global, new: &NewTokenReply) -> Result<(), Failure> {
-    global.print(new, &new.token)
-}
-
 fn list(names: &[String]) -> String {
     if names.is_empty() { "-".to_owned() } else { names.join(", ") }
 }
@@ -318,7 +313,7 @@ impl AuthCommand {
                 });
                 let new = new?.value;
                 setup::warn(global, &new.other_administrators)?;
-                print(global, &new)
+                global.print(&new, &new.token)
             }
             Self::Disable => {
                 let reply = global.client()?.disable_auth().await?.value;
@@ -329,7 +324,8 @@ impl AuthCommand {
                 let password = password(&format!("Password for {user}: "))?;
                 let ttl_seconds = Some(ttl.0.as_secs().max(1));
                 let request = SignInRequest { user: user.to_string(), password, ttl_seconds };
-                print(global, &client.sign_in(&request).await?.value)
+                let new = client.sign_in(&request).await?.value;
+                global.print(&new, &new.token)
             }
             Self::Recover(command) => command.run(global).await,
             Self::User(command) => command.run(global).await,
@@ -403,7 +399,8 @@ impl TokenCommand {
             Self::Create { user, ttl, note } => {
                 let ttl_seconds = ttl.map(|ttl| ttl.0.as_secs().max(1));
                 let request = NewTokenRequest { user: user.map(|user| user.to_string()), ttl_seconds, note };
-                print(global, &client.create_token(&request).await?.value)
+                let new = client.create_token(&request).await?.value;
+                global.print(&new, &new.token)
             }
             Self::Revoke { id } => {
                 let reply = client.revoke_token(&id).await?.value;

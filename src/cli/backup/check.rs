@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
-use super::location::Location;
+use super::location::ArchiveArgs;
 use crate::backup::format::layout::cluster_name;
 use crate::backup::maintain::verify::{Level, Progress, Report, Severity};
 use crate::cli::Failure;
@@ -16,7 +16,7 @@ use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{self, Field, size};
 use crate::cli::support::interrupt::interruptible;
 use crate::cli::support::progress::{Console, bytes_bar};
-use crate::cli::support::repository::{ClusterArg, KeyArgs, PointArgs, StoreArgs};
+use crate::cli::support::repository::PointArgs;
 use crate::config::{Span, StoreOptions};
 use crate::node::DrillSettings;
 use crate::process::drill::yield_to_node;
@@ -26,15 +26,8 @@ use crate::{clock, recovery};
 /// The arguments that `verify` and `drill` share.
 #[derive(Debug, clap::Args)]
 pub(super) struct CheckArgs {
-    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
-    #[arg(value_name = "URL|NAME")]
-    repository: String,
     #[command(flatten)]
-    cluster: ClusterArg,
-    #[command(flatten)]
-    keys: KeyArgs,
-    #[command(flatten)]
-    store: StoreArgs,
+    archive: ArchiveArgs,
     /// Directory for temporary files [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
@@ -69,19 +62,17 @@ impl CheckArgs {
 
     /// Applies the settings sent by the node that started this command.
     pub(super) fn apply_node_options(&mut self, settings: DrillSettings) {
-        self.store.take(StoreOptions::from(settings.options));
+        self.archive.store.take(StoreOptions::from(settings.options));
         self.bandwidth = settings.bandwidth;
     }
 
     /// Opens the repository, and selects the cluster.
     pub(super) async fn open(&self, global: &Global) -> Result<ArchiveCheck<'_>, Failure> {
-        let location = Location::resolve(global, &self.repository, &self.store).await?;
-        let repository = location.open()?.limited(self.bandwidth);
-        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let (repository, cluster) = self.archive.open(global).await?;
         Ok(ArchiveCheck {
-            repository,
+            repository: repository.limited(self.bandwidth),
             cluster,
-            identity_files: &self.keys.identity,
+            identity_files: &self.archive.keys.identity,
             scratch: self.scratch.as_ref(),
             stores_report: !self.no_proof,
             observer: &Console,

@@ -6,12 +6,11 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use super::location::Location;
+use super::location::ArchiveArgs;
 use crate::backup::format::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields;
-use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::recovery::verification::keys::{self, Decryption};
 
 /// Generate and check the keys of encrypted archives
@@ -26,22 +25,9 @@ pub(in crate::cli) enum KeysCommand {
         /// File for the private key; must not exist yet
         file: PathBuf,
     },
-    Check(Check),
-}
-
-/// Check that private keys decrypt an archive's full backups, and its first and last log segments
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate backup keys check s3://bucket/prefix --identity key.txt")]
-pub(in crate::cli) struct Check {
-    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
-    #[arg(value_name = "URL|NAME")]
-    repository: String,
-    #[command(flatten)]
-    cluster: ClusterArg,
-    #[command(flatten)]
-    keys: KeyArgs,
-    #[command(flatten)]
-    store: StoreArgs,
+    /// Check that private keys decrypt an archive's full backups, and its first and last log segments
+    #[command(after_help = "Example:\n  quorate backup keys check s3://bucket/prefix --identity key.txt")]
+    Check(ArchiveArgs),
 }
 
 impl KeysCommand {
@@ -57,37 +43,30 @@ impl KeysCommand {
                     vec![("public_key", json!(public)), ("identity_file", json!(file.display().to_string()))],
                 )
             }
-            Self::Check(check) => check.run(global).await,
+            Self::Check(archive) => check(global, &archive).await,
         }
     }
 }
 
-impl Check {
-    async fn run(self, global: &Global) -> Result<(), Failure> {
-        let identities = self.keys.identities()?;
-        if identities.is_empty() {
-            return Err(Failure::usage("give a private key file with --identity"));
-        }
-        let location = Location::resolve(global, &self.repository, &self.store).await?;
-        let repository = location.open()?;
-        let cluster = location.cluster(&repository, &self.cluster).await?;
-        let found = keys::check(&repository, cluster, &identities).await?;
-        let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
-        let objects: Value =
-            found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();
-        let result = json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable });
-        global.print_with(&result, |out| {
-            identities.public().iter().try_for_each(|public| out.line(&format!("public key  {public}")))?;
-            out.table(&[], found.iter().map(|(name, state)| vec![state_text(state).to_owned(), name.clone()]))
-        })?;
-        if undecryptable > 0 {
-            return Err(Failure::refused(format!(
-                "these keys can't decrypt {undecryptable} of {} objects",
-                found.len()
-            )));
-        }
-        Ok(())
+async fn check(global: &Global, archive: &ArchiveArgs) -> Result<(), Failure> {
+    let identities = archive.keys.identities()?;
+    if identities.is_empty() {
+        return Err(Failure::usage("give a private key file with --identity"));
     }
+    let (repository, cluster) = archive.open(global).await?;
+    let found = keys::check(&repository, cluster, &identities).await?;
+    let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
+    let objects: Value =
+        found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();
+    let result = json!({ "public_keys": identities.public(), "objects": objects, "shut": undecryptable });
+    global.print_with(&result, |out| {
+        identities.public().iter().try_for_each(|public| out.line(&format!("public key  {public}")))?;
+        out.table(&[], found.iter().map(|(name, state)| vec![state_text(state).to_owned(), name.clone()]))
+    })?;
+    if undecryptable > 0 {
+        return Err(Failure::refused(format!("these keys can't decrypt {undecryptable} of {} objects", found.len())));
+    }
+    Ok(())
 }
 
 /// The value of `state` in the output.

@@ -10,13 +10,33 @@ use crate::backup::store::repository::Repository;
 use crate::backup::store::target::{Options, folder_of};
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
-use crate::cli::support::repository::{ClusterArg, StoreArgs};
+use crate::cli::support::repository::{ClusterArg, KeyArgs, StoreArgs};
 use crate::recovery::catalogues;
 use crate::types::ClusterId;
 use crate::wire::BackupInfo;
 
 /// Name suffixes of the store options that choose a node's own credentials. They mean nothing on another machine.
 const NODE_CREDENTIALS: [&str; 5] = ["_file", "_credentials", "service_account", "service_account_path", "role_arn"];
+
+// An archive, and the private keys that decrypt it.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct ArchiveArgs {
+    /// Repository URL (s3://, az://, gs:// or file:///), or the name of a backup target of the running cluster
+    #[arg(value_name = "URL|NAME")]
+    repository: String,
+    #[command(flatten)]
+    cluster: ClusterArg,
+    #[command(flatten)]
+    pub(super) keys: KeyArgs,
+    #[command(flatten)]
+    pub(super) store: StoreArgs,
+}
+
+impl ArchiveArgs {
+    pub(super) async fn open(&self, global: &Global) -> Result<(Repository, ClusterId), Failure> {
+        Location::resolve(global, &self.repository, &self.store).await?.open_archive(&self.cluster).await
+    }
+}
 
 /// A repository, and how to reach it.
 pub(super) struct Location {
@@ -57,10 +77,12 @@ impl Location {
         self.store.open(&self.url)
     }
 
-    /// Selects the cluster: the one in `--cluster`, else the running one, else the repository's only one.
-    pub(super) async fn cluster(&self, repository: &Repository, wanted: &ClusterArg) -> Result<ClusterId, Failure> {
+    /// Opens the repository, and selects the cluster: the one in `--cluster`, else the running one, else the only one.
+    pub(super) async fn open_archive(&self, wanted: &ClusterArg) -> Result<(Repository, ClusterId), Failure> {
+        let repository = self.open()?;
         let running = self.cluster.map(cluster_name);
-        Ok(catalogues::select(repository, wanted.id().or(running.as_deref())).await?)
+        let cluster = catalogues::select(&repository, wanted.id().or(running.as_deref())).await?;
+        Ok((repository, cluster))
     }
 }
 

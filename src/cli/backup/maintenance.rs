@@ -79,8 +79,7 @@ impl Prune {
             return Err(Failure::usage(PruneError::Grace(self.grace.0).to_string()));
         }
         let location = Location::resolve(global, &self.repository, &self.store).await?;
-        let repository = location.open()?;
-        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let (repository, cluster) = location.open_archive(&self.cluster).await?;
         let catalogue = Catalogue::read(&repository, cluster).await;
         let recorded = catalogue.map_err(|error| catalogue_failure(&repository, "", &error))?.keep;
         let keep = self.retention.policy(recorded.map(Into::into))?;
@@ -205,9 +204,8 @@ impl Copy {
         if normal(&source.url) == normal(&self.to) && source.store.options()? == to.options()? {
             return Err(Failure::usage("both URLs refer to the same repository; choose another destination"));
         }
-        let from = source.open()?;
+        let (from, cluster) = source.open_archive(&self.cluster).await?;
         let to = to.open_or_make(&self.to)?;
-        let cluster = source.cluster(&from, &self.cluster).await?;
         let identities = self.keys.identities()?;
         let recipients = Recipients::parse(&self.recipient).map_err(|error| Failure::usage(error.to_string()))?;
         let folder = scratch(self.scratch.as_ref())?;

@@ -17,7 +17,7 @@ use crate::cli::support::fields::{self, Field, size, time};
 use crate::cli::support::repository::{ClusterArg, StoreArgs};
 use crate::cli::{Failure, Output};
 use crate::recovery::catalogues::{self, ClusterArchive, ReadableArchive};
-use crate::recovery::{Error, ErrorKind, store_failure};
+use crate::recovery::{ErrorKind, store_failure};
 use crate::types::{ClusterId, WallTime};
 
 /// List the clusters that have an archive in a repository
@@ -53,15 +53,9 @@ impl List {
             out.table(&["CLUSTER", "WRITTEN", "FULLS", "LOG", "BYTES", "CAN BE RESTORED"], clusters.iter().map(row))
         })?;
         // Corruption shows in the cluster's row. An unavailable store fails the command, because the result is unknown.
-        match clusters.into_iter().find_map(|(_, read)| read.err().filter(is_unavailable)) {
-            Some(failure) => Err(failure.into()),
-            None => Ok(()),
-        }
+        let mut errors = clusters.into_iter().filter_map(|(_, read)| read.err());
+        errors.find(|error| error.kind == ErrorKind::Unavailable).map_or(Ok(()), |error| Err(error.into()))
     }
-}
-
-fn is_unavailable(error: &Error) -> bool {
-    error.kind == ErrorKind::Unavailable
 }
 
 /// The summary of a cluster's archive, or the error from reading it.
@@ -129,8 +123,7 @@ fn summary_fields(catalogue: &Catalogue) -> Vec<Field> {
 impl Show {
     pub(super) async fn run(self, global: &Global) -> Result<(), Failure> {
         let location = Location::resolve(global, &self.repository, &self.store).await?;
-        let repository = location.open()?;
-        let cluster = location.cluster(&repository, &self.cluster).await?;
+        let (repository, cluster) = location.open_archive(&self.cluster).await?;
         let ReadableArchive { catalogue, gap } = catalogues::read_to_gap(&repository, cluster).await?;
         let gaps = gaps(&catalogue);
         let reports = latest_reports(&repository, catalogue.cluster()).await?;

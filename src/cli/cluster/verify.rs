@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::{Output, known};
+use crate::cli::output::{Output, json_name, known};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::ago;
 use crate::cli::terminal;
@@ -119,21 +119,11 @@ fn activity(member: &ReplicaInfo) -> String {
 }
 
 fn row(member: &ReplicaInfo) -> Vec<String> {
-    let state = match member.state {
-        ReplicaState::Ok => "ok",
-        ReplicaState::Mismatch => "mismatch",
-        ReplicaState::Quarantined => "quarantined",
-        ReplicaState::Unknown => "unknown",
-    };
     let scrub = member.last_scrub.as_ref();
-    let result = scrub.map(|scrub| match scrub.result {
-        ScrubResult::Ok => format!("ok, {}", ago(scrub.finished_unix_ms)),
-        ScrubResult::Corrupt => format!("corrupt, {}", ago(scrub.finished_unix_ms)),
-        ScrubResult::Incomplete => format!("incomplete, {}", ago(scrub.finished_unix_ms)),
-    });
+    let result = scrub.map(|scrub| format!("{}, {}", json_name(scrub.result), ago(scrub.finished_unix_ms)));
     vec![
         member.name.clone(),
-        state.to_owned(),
+        json_name(member.state),
         known(member.compared_index),
         known(result),
         known(scrub.map(|scrub| scrub.records)),

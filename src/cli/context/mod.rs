@@ -34,11 +34,25 @@ pub(super) use crate::types::has_endpoint;
     quorate context use prod")]
 pub(super) enum ContextCommand {
     Set(Set),
-    Use(Use),
+    /// Make a context the current one, in all shells
+    #[command(after_help = "Example:\n  quorate context use prod")]
+    Use {
+        /// Name of the context
+        #[arg(required_unless_present = "none")]
+        name: Option<Name>,
+        /// Have no current context, so that commands use the default endpoint
+        #[arg(long, conflicts_with = "name")]
+        none: bool,
+    },
     /// List the contexts; '*' marks the current one
     #[command(after_help = "Example:\n  quorate context list")]
     List,
-    Show(Show),
+    /// Show the settings of a context
+    #[command(after_help = "Example:\n  quorate context show prod --output json")]
+    Show {
+        /// Name of the context [default: that of --context, or the current one]
+        name: Option<Name>,
+    },
     /// Print the endpoints of a context, separated by commas
     #[command(
         after_help = "Example:\n  quorate sync add shop --from \"$(quorate context endpoints prod)\" --data shop/"
@@ -47,7 +61,12 @@ pub(super) enum ContextCommand {
         /// Name of the context
         name: Name,
     },
-    Remove(Remove),
+    /// Remove a context; the files that it names are kept
+    #[command(after_help = "Example:\n  quorate context remove staging")]
+    Remove {
+        /// Name of the context
+        name: Name,
+    },
 }
 
 /// Create or change a context
@@ -80,48 +99,20 @@ enum Setting {
     PasswordFile,
 }
 
-/// Make a context the current one, in all shells
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate context use prod")]
-pub(super) struct Use {
-    /// Name of the context
-    #[arg(required_unless_present = "none")]
-    name: Option<Name>,
-    /// Have no current context, so that commands use the default endpoint
-    #[arg(long, conflicts_with = "name")]
-    none: bool,
-}
-
-/// Show the settings of a context
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate context show prod --output json")]
-pub(super) struct Show {
-    /// Name of the context [default: that of --context, or the current one]
-    name: Option<Name>,
-}
-
-/// Remove a context; the files that it names are kept
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate context remove staging")]
-pub(super) struct Remove {
-    /// Name of the context
-    name: Name,
-}
-
 impl ContextCommand {
     pub(super) fn run(self, global: &Global) -> Result<(), Failure> {
         let path = global.sources.file()?;
         match self {
             Self::Set(set) => set.run(global, path),
-            Self::Use(choice) => choice.run(global, path),
+            Self::Use { name, none } => set_current(global, path, name.as_ref().map(Name::as_str).filter(|_| !none)),
             Self::List => list(global, path),
-            Self::Show(show) => show.run(global, path),
+            Self::Show { name } => show(global, path, name.as_ref()),
             Self::Endpoints { name } => {
                 let all = Contexts::read(path)?;
                 let endpoints = &all.get(name.as_str(), path)?.endpoints;
                 global.print(&json!({ "endpoints": endpoints }), &endpoints.join(","))
             }
-            Self::Remove(remove) => remove.run(global, path),
+            Self::Remove { name } => remove(global, path, name.as_str()),
         }
     }
 }
@@ -275,20 +266,17 @@ fn merged(new: Context, mut old: Context) -> Context {
     }
 }
 
-impl Use {
-    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
-        let name = self.name.as_ref().map(Name::as_str).filter(|_| !self.none);
-        Contexts::update(path, |all| {
-            name.map(|name| all.get(name, path)).transpose()?;
-            all.current = name.map(str::to_owned);
-            Ok(())
-        })?;
-        let text = name
-            .map_or_else(|| "there is no current context".to_owned(), |name| format!("the current context is {name}"));
-        global.print(&json!({ "current": name }), &text)?;
-        warn_of_variables(global, name);
+fn set_current(global: &Global, path: &Path, name: Option<&str>) -> Result<(), Failure> {
+    Contexts::update(path, |all| {
+        name.map(|name| all.get(name, path)).transpose()?;
+        all.current = name.map(str::to_owned);
         Ok(())
-    }
+    })?;
+    let text =
+        name.map_or_else(|| "there is no current context".to_owned(), |name| format!("the current context is {name}"));
+    global.print(&json!({ "current": name }), &text)?;
+    warn_of_variables(global, name);
+    Ok(())
 }
 
 fn list(global: &Global, path: &Path) -> Result<(), Failure> {
@@ -315,36 +303,31 @@ fn list(global: &Global, path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-impl Show {
-    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
-        let all = Contexts::read(path)?;
-        let named = self.name.as_ref().or(global.context.as_ref()).map(Name::as_str);
-        let name = named.or(all.current.as_deref()).ok_or_else(|| {
-            Failure::usage("there is no current context; give a name, or choose one with 'quorate context use'")
-        })?;
-        let mut shown = described(&all, name, all.get(name, path)?);
-        shown.push(("file", json!(path.display().to_string())));
-        let plain = |value: &Value| match value.as_array() {
-            Some(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
-            None => value.to_string(),
-        };
-        global.print(&Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
-        warn_of_variables(global, named.is_none().then_some(name));
-        Ok(())
-    }
+fn show(global: &Global, path: &Path, name: Option<&Name>) -> Result<(), Failure> {
+    let all = Contexts::read(path)?;
+    let named = name.or(global.context.as_ref()).map(Name::as_str);
+    let name = named.or(all.current.as_deref()).ok_or_else(|| {
+        Failure::usage("there is no current context; give a name, or choose one with 'quorate context use'")
+    })?;
+    let mut shown = described(&all, name, all.get(name, path)?);
+    shown.push(("file", json!(path.display().to_string())));
+    let plain = |value: &Value| match value.as_array() {
+        Some(items) => items.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(","),
+        None => value.to_string(),
+    };
+    global.print(&Value::Object(fields::object(shown.clone())), fields::lines(&shown, plain).trim_end())?;
+    warn_of_variables(global, named.is_none().then_some(name));
+    Ok(())
 }
 
-impl Remove {
-    fn run(self, global: &Global, path: &Path) -> Result<(), Failure> {
-        let name = self.name.as_str();
-        let was_current = Contexts::update(path, |all| {
-            all.get(name, path)?;
-            all.contexts.remove(name);
-            Ok(all.current.take_if(|current| current.as_str() == name).is_some())
-        })?;
-        let more = if was_current { "; there is no current context now" } else { "" };
-        global.print(&json!({ "name": name, "was_current": was_current }), &format!("removed context {name}{more}"))
-    }
+fn remove(global: &Global, path: &Path, name: &str) -> Result<(), Failure> {
+    let was_current = Contexts::update(path, |all| {
+        all.get(name, path)?;
+        all.contexts.remove(name);
+        Ok(all.current.take_if(|current| current.as_str() == name).is_some())
+    })?;
+    let more = if was_current { "; there is no current context now" } else { "" };
+    global.print(&json!({ "name": name, "was_current": was_current }), &format!("removed context {name}{more}"))
 }
 
 fn described(all: &Contexts, name: &str, context: &Context) -> Vec<fields::Field> {

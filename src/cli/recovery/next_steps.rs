@@ -8,17 +8,13 @@ use crate::encryption;
 use crate::node::NewCluster;
 use crate::raft::Recovered;
 use crate::recovery::start::{SERVICE_CONFIG, Start, is_migrated, service_owner};
-use crate::types::Member;
+use crate::types::{Member, escape};
 
 /// Addresses for a copy. They are not the defaults, because the node may be running.
 const LOOPBACK_FLAGS: &str = "--client-addr 127.0.0.1:7490 --peer-addr 127.0.0.1:7491";
 
-/// Quotes a word for the shell, if needed.
 fn quoted(word: &str) -> String {
-    match word.chars().all(|character| character.is_ascii_alphanumeric() || "/:._-".contains(character)) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
-    }
+    escape::quoted(word.as_ref())
 }
 
 fn quoted_path(path: &Path) -> String {

@@ -24,8 +24,12 @@ use crate::types::units::rfc3339_seconds;
 #[command(after_help = "Example:\n  quorate snapshot save backup.snapshot && quorate snapshot verify backup.snapshot")]
 pub(in crate::cli) enum SnapshotCommand {
     Save(Save),
-    Inspect(Inspect),
-    Verify(Verify),
+    /// Show a snapshot file's metadata, without reading all of it
+    #[command(after_help = "Example:\n  quorate snapshot inspect backup.snapshot --output json")]
+    Inspect(FileArgs),
+    /// Read a whole snapshot file, and check that it is not corrupt
+    #[command(after_help = "Example:\n  quorate snapshot verify backup.snapshot && echo sound")]
+    Verify(FileArgs),
     ToEtcd(Box<to_etcd::ToEtcd>),
 }
 
@@ -46,20 +50,8 @@ pub(in crate::cli) struct Save {
     download: DownloadArgs,
 }
 
-/// Show a snapshot file's metadata, without reading all of it
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate snapshot inspect backup.snapshot --output json")]
-pub(in crate::cli) struct Inspect {
-    /// The file; '-' is standard input
-    file: PathBuf,
-    #[command(flatten)]
-    encryption: EncryptionArg,
-}
-
-/// Read a whole snapshot file, and check that it is not corrupt
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate snapshot verify backup.snapshot && echo sound")]
-pub(in crate::cli) struct Verify {
+pub(in crate::cli) struct FileArgs {
     /// The file; '-' is standard input
     file: PathBuf,
     #[command(flatten)]
@@ -83,12 +75,12 @@ impl SnapshotCommand {
                     ("may_be_stale", json!(may_be_stale)),
                 ]
             }
-            Self::Inspect(Inspect { file, encryption }) => {
+            Self::Inspect(FileArgs { file, encryption }) => {
                 encryption.options().unlock_existing(&file)?;
                 let meta = snapshot::inspect(source(&file)?).map_err(|error| failure(&file, &error))?;
                 meta_fields(&meta)
             }
-            Self::Verify(Verify { file, encryption }) => {
+            Self::Verify(FileArgs { file, encryption }) => {
                 encryption.options().unlock_existing(&file)?;
                 let summary = snapshot::verify(source(&file)?).map_err(|error| failure(&file, &error))?;
                 let mut fields = meta_fields(&summary.meta);

@@ -4,19 +4,19 @@
 
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 
 use serde::Serialize;
 
-use super::connection::{Connection, Secret};
+use super::connection::Connection;
 use crate::cli::context::{self, Source, Sources};
 use crate::cli::output::Format;
 use crate::cli::{Failure, Output};
 use crate::client::{Client, Consistency, ENDPOINT_DEFAULT, ReadOptions};
 use crate::config::{Span, wait};
 use crate::host::files;
-use crate::types::{Key, KeyRange, Name, Revision, UserName};
+use crate::types::{Key, KeyRange, Name, Revision};
 use crate::workload;
 
 /// The most bytes that are read from standard input or a file.
@@ -56,31 +56,8 @@ pub(in crate::cli) struct Global {
     #[arg(long, global = true, env = "QUORATE_TIMEOUT", value_name = "DURATION", default_value = "10s")]
     #[arg(hide_env_values = true, value_parser = wait)]
     pub(in crate::cli) timeout: Span,
-    /// File with a token or JWT, reread when it changes; QUORATE_TOKEN can hold the token itself
-    #[arg(long, global = true, env = "QUORATE_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
-    token_file: Option<PathBuf>,
-    /// The token itself. Accepted only from the environment, because arguments are visible to other users
-    #[arg(long, global = true, env = "QUORATE_TOKEN", value_name = "TOKEN", hide = true, hide_env_values = true)]
-    token: Option<Secret>,
-    /// User to authenticate as, with the password in --password-file
-    #[arg(long, global = true, env = "QUORATE_LOGIN", value_name = "NAME", hide_env_values = true)]
-    #[arg(value_parser = UserName::of_caller)]
-    login: Option<UserName>,
-    /// File with the password of --login, reread when it changes
-    #[arg(long, global = true, env = "QUORATE_PASSWORD_FILE", value_name = "FILE", hide_env_values = true)]
-    password_file: Option<PathBuf>,
-    /// CA certificates to trust for https:// endpoints, in PEM [default: the system's]
-    #[arg(long, global = true, env = "QUORATE_CACERT", value_name = "FILE", hide_env_values = true)]
-    cacert: Option<PathBuf>,
-    /// Client certificate for mTLS, in PEM; needs --cert-key
-    #[arg(long, global = true, env = "QUORATE_CERT", value_name = "FILE", hide_env_values = true)]
-    cert: Option<PathBuf>,
-    /// Private key of --cert, in PEM
-    #[arg(long, global = true, env = "QUORATE_CERT_KEY", value_name = "FILE", hide_env_values = true)]
-    cert_key: Option<PathBuf>,
-    /// Accept any server certificate, such as one from --tls-auto; an attacker can then pose as the node
-    #[arg(long, global = true)]
-    insecure_skip_tls_verify: bool,
+    #[command(flatten)]
+    credentials: Connection,
     /// Where the options came from, which decides whether a context applies.
     #[arg(skip)]
     pub(in crate::cli) sources: Sources,
@@ -92,19 +69,7 @@ pub(in crate::cli) struct Global {
 impl Global {
     /// The options of the command line and the environment, without a context.
     pub(in crate::cli) fn given(&self) -> Connection {
-        Connection {
-            endpoints: self.endpoint.clone(),
-            timeout: self.timeout.0,
-            token_file: self.token_file.clone(),
-            token: self.token.clone(),
-            login: self.login.clone(),
-            password_file: self.password_file.clone(),
-            cacert: self.cacert.clone(),
-            cert: self.cert.clone(),
-            cert_key: self.cert_key.clone(),
-            insecure_skip_tls_verify: self.insecure_skip_tls_verify,
-            context: None,
-        }
+        Connection { endpoints: self.endpoint.clone(), timeout: self.timeout.0, ..self.credentials.clone() }
     }
 
     /// The options, completed by the context if one applies.

@@ -37,20 +37,40 @@ enum Credentials<'a> {
     PasswordFile(&'a UserName, &'a Path),
 }
 
-/// How a command reaches a cluster. The fields are the global options of the same names.
-#[derive(Debug, Clone)]
+// How a command reaches a cluster. A doc comment would become help text.
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(in crate::cli) struct Connection {
+    #[arg(skip)]
     pub(in crate::cli) endpoints: Vec<String>,
+    #[arg(skip)]
     pub(in crate::cli) timeout: Duration,
+    /// File with a token or JWT, reread when it changes; QUORATE_TOKEN can hold the token itself
+    #[arg(long, global = true, env = "QUORATE_TOKEN_FILE", value_name = "FILE", hide_env_values = true)]
     pub(in crate::cli) token_file: Option<PathBuf>,
+    /// The token itself. Accepted only from the environment, because arguments are visible to other users
+    #[arg(long, global = true, env = "QUORATE_TOKEN", value_name = "TOKEN", hide = true, hide_env_values = true)]
     pub(in crate::cli) token: Option<Secret>,
+    /// User to authenticate as, with the password in --password-file
+    #[arg(long, global = true, env = "QUORATE_LOGIN", value_name = "NAME", hide_env_values = true)]
+    #[arg(value_parser = UserName::of_caller)]
     pub(in crate::cli) login: Option<UserName>,
+    /// File with the password of --login, reread when it changes
+    #[arg(long, global = true, env = "QUORATE_PASSWORD_FILE", value_name = "FILE", hide_env_values = true)]
     pub(in crate::cli) password_file: Option<PathBuf>,
+    /// CA certificates to trust for https:// endpoints, in PEM [default: the system's]
+    #[arg(long, global = true, env = "QUORATE_CACERT", value_name = "FILE", hide_env_values = true)]
     pub(in crate::cli) cacert: Option<PathBuf>,
+    /// Client certificate for mTLS, in PEM; needs --cert-key
+    #[arg(long, global = true, env = "QUORATE_CERT", value_name = "FILE", hide_env_values = true)]
     pub(in crate::cli) cert: Option<PathBuf>,
+    /// Private key of --cert, in PEM
+    #[arg(long, global = true, env = "QUORATE_CERT_KEY", value_name = "FILE", hide_env_values = true)]
     pub(in crate::cli) cert_key: Option<PathBuf>,
+    /// Accept any server certificate, such as one from --tls-auto; an attacker can then pose as the node
+    #[arg(long, global = true)]
     pub(in crate::cli) insecure_skip_tls_verify: bool,
     /// The name of the context that the endpoints belong to.
+    #[arg(skip)]
     pub(in crate::cli) context: Option<String>,
 }
 
@@ -178,20 +198,8 @@ mod tests {
     use super::*;
 
     fn is_downgrade(given: &[&str], advertised: &str) -> bool {
-        let connection = Connection {
-            endpoints: given.iter().map(ToString::to_string).collect(),
-            timeout: Duration::from_secs(1),
-            token_file: None,
-            token: None,
-            login: None,
-            password_file: None,
-            cacert: None,
-            cert: None,
-            cert_key: None,
-            insecure_skip_tls_verify: false,
-            context: None,
-        };
-        connection.is_downgrade(advertised)
+        let endpoints = given.iter().map(ToString::to_string).collect();
+        Connection { endpoints, ..Connection::default() }.is_downgrade(advertised)
     }
 
     #[test]

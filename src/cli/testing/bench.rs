@@ -28,35 +28,29 @@ pub(in crate::cli) enum BenchCommand {
     /// Benchmark stale reads, which each node serves from its local state
     #[command(after_help = "Example:\n  quorate bench stale --clients 64 --duration 10s --output json")]
     Stale(Load),
-    Mixed(MixedLoad),
+    /// Benchmark a mix of linearizable reads and writes
+    #[command(after_help = "Example:\n  quorate bench mixed --reads-per-write 9 --rate 5000")]
+    Mixed {
+        /// Average number of reads per write
+        #[arg(long, value_name = "COUNT", default_value_t = 9)]
+        reads_per_write: u32,
+        #[command(flatten)]
+        load: Load,
+    },
     /// Benchmark transactions with one comparison, one write and one read
     #[command(after_help = "Example:\n  quorate bench txn --clients 16 --duration 10s")]
     Txn(Load),
-    Watch(WatchLoad),
-}
-
-/// Benchmark a mix of linearizable reads and writes
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench mixed --reads-per-write 9 --rate 5000")]
-pub(in crate::cli) struct MixedLoad {
-    /// Average number of reads per write
-    #[arg(long, value_name = "COUNT", default_value_t = 9)]
-    reads_per_write: u32,
-    #[command(flatten)]
-    load: Load,
-}
-
-/// Benchmark the delivery of writes to watchers
-///
-/// Each event that a watcher receives counts as a read. Its latency is measured from the start of the write.
-#[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  quorate bench watch --watchers 1000 --clients 8 --rate 100")]
-pub(in crate::cli) struct WatchLoad {
-    /// Number of watchers; each has its own connection and watches all keys
-    #[arg(long, value_name = "COUNT", default_value_t = 100)]
-    watchers: usize,
-    #[command(flatten)]
-    load: Load,
+    /// Benchmark the delivery of writes to watchers
+    ///
+    /// Each event that a watcher receives counts as a read. Its latency is measured from the start of the write.
+    #[command(after_help = "Example:\n  quorate bench watch --watchers 1000 --clients 8 --rate 100")]
+    Watch {
+        /// Number of watchers; each has its own connection and watches all keys
+        #[arg(long, value_name = "COUNT", default_value_t = 100)]
+        watchers: usize,
+        #[command(flatten)]
+        load: Load,
+    },
 }
 
 // The options that all benchmarks share.
@@ -97,11 +91,11 @@ impl BenchCommand {
             Self::Put(load) => load.run(Kind::Put, global),
             Self::Get(load) => load.run(Kind::Get, global),
             Self::Stale(load) => load.run(Kind::Stale, global),
-            Self::Mixed(mixed) => mixed.load.run(Kind::Mixed { reads_per_write: mixed.reads_per_write }, global),
+            Self::Mixed { reads_per_write, load } => load.run(Kind::Mixed { reads_per_write }, global),
             Self::Txn(load) => load.run(Kind::Txn, global),
-            Self::Watch(watch) => {
-                ensure_file_limit(watch.watchers + watch.load.clients)?;
-                watch.load.run(Kind::Watch { watchers: watch.watchers }, global)
+            Self::Watch { watchers, load } => {
+                ensure_file_limit(watchers + load.clients)?;
+                load.run(Kind::Watch { watchers }, global)
             }
         }
     }

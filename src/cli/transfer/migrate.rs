@@ -242,7 +242,7 @@ impl Migrate {
     /// Locks the directory, and starts an empty state in it.
     fn begin(&self, dir: &Path, member: Member) -> Result<Migration, Failure> {
         let key = self.encryption.options().unlock(&[], (!self.check).then_some(dir))?;
-        let Restorable::Empty(directory) = RestoreDirectory::open(dir).map_err(Failure::of_recovery)? else {
+        let Restorable::Empty(directory) = RestoreDirectory::open(dir).map_err(crate::recovery::Error::from)? else {
             return Err(Failure::refused(format!(
                 "{} holds a migration, restore or recovery that was interrupted in its last step; name a new or an \
                  empty directory with --data-dir",

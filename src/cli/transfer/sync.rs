@@ -11,7 +11,7 @@ use self::switch::{CopyUsers, Switch};
 use super::export::Export;
 use crate::cli::Failure;
 use crate::cli::failure::note;
-use crate::cli::output::Format;
+use crate::cli::output::{Format, json_name};
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields::{size, time};
 use crate::client::{Client, ListOptions, SyncAction};
@@ -405,17 +405,6 @@ async fn known_to_leader_through(global: &Global, client: &Client) -> Result<Syn
     }
 }
 
-fn state(sync: &SyncInfo) -> &'static str {
-    match sync.state {
-        SyncState::Copying => "copying",
-        SyncState::Following => "following",
-        SyncState::Verifying => "verifying",
-        SyncState::Paused => "paused",
-        SyncState::Switching => "switching",
-        SyncState::Unknown => "unknown",
-    }
-}
-
 /// The lag in revisions, with its size and age if they are known.
 fn lag(sync: &SyncInfo) -> Option<String> {
     let revisions = sync.source_revision?.saturating_sub(sync.revision);
@@ -456,7 +445,7 @@ pub(in crate::cli) fn describe(sync: &SyncInfo) -> String {
         None => String::new(),
     };
     let trouble = trouble(sync).map(|why| format!(", and is stalled: {why}")).unwrap_or_default();
-    format!("the sync {} is {} at revision {}{lag}{trouble}", sync.name, state(sync), sync.revision)
+    format!("the sync {} is {} at revision {}{lag}{trouble}", sync.name, json_name(sync.state), sync.revision)
 }
 
 fn row(sync: &SyncInfo) -> Vec<String> {
@@ -470,7 +459,7 @@ fn row(sync: &SyncInfo) -> Vec<String> {
     });
     vec![
         sync.name.clone(),
-        state(sync).to_owned(),
+        json_name(sync.state),
         sync.data.iter().map(part).collect::<Vec<_>>().join(" "),
         sync.sink.clone().unwrap_or_else(|| sync.source.join(",")),
         sync.revision.to_string(),

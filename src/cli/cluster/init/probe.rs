@@ -73,15 +73,10 @@ fn client(global: &Global, config: &Path) -> Result<Client, Failure> {
     let connection = Connection {
         endpoints: vec![local_url(&settings)],
         timeout: REQUEST_TIMEOUT,
-        token_file: None,
-        token: None,
-        login: None,
-        password_file: None,
-        cacert: None,
         cert: given.cert.or(settings.tls_cert),
         cert_key: given.cert_key.or(settings.tls_key),
         insecure_skip_tls_verify: true,
-        context: None,
+        ..Connection::default()
     };
     connection.client_once(&connection.endpoints[0])
 }

@@ -82,15 +82,13 @@ struct LockArgs {
 
 impl Lock {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<Option<i32>, Failure> {
-        let name = key(self.name)?;
-        hold(global, &name, None, self.claim, self.command).await
+        hold(global, &key(self.name)?, None, self.claim, self.command).await
     }
 }
 
 impl Elect {
     pub(in crate::cli) async fn run(self, global: &Global) -> Result<Option<i32>, Failure> {
-        let name = key(self.name)?;
-        hold(global, &name, Some(self.value), self.claim, self.command).await
+        hold(global, &key(self.name)?, Some(self.value), self.claim, self.command).await
     }
 }
 

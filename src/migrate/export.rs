@@ -45,17 +45,12 @@ pub(crate) async fn export<W: Write>(
             if record.lease != 0 && LeaseId::new(record.lease).is_claim(&record.key) {
                 continue;
             }
+            if record.lease != 0 && !include_leased && format != Format::Jsonl {
+                leased += 1;
+                continue;
+            }
             let key = if strips_prefix { record.key.slice(prefix.len()..) } else { record.key };
-            let value = record.value.unwrap_or_default();
-            let result = match record.lease {
-                0 => writer.put(&key, &value),
-                lease if include_leased || format == Format::Jsonl => writer.put_leased(&key, &value, lease),
-                _ => {
-                    leased += 1;
-                    continue;
-                }
-            };
-            match result {
+            match writer.put(&key, &record.value.unwrap_or_default(), record.lease) {
                 Ok(()) => {}
                 Err(WriteError::Unsupported(error)) => skipped.push(error),
                 Err(WriteError::Failed(error)) => return Err(error.into()),

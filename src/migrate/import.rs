@@ -143,7 +143,7 @@ impl Importer<'_> {
         }
         if self.existing == Existing::Fail && !conflicts.is_empty() {
             let hint = "use --existing skip to keep the existing values, or --existing replace to overwrite them";
-            return Err(Error::conflict(format!(
+            return Err(Error::Conflict(format!(
                 "nothing was written; keys with other values ({}): {}; {hint}",
                 conflicts.len(),
                 summarize(&conflicts)
@@ -183,7 +183,7 @@ impl Importer<'_> {
     async fn write(&self, client: &Client, batch: &[Entry], counts: &mut ImportCounts) -> Result<(), Error> {
         for _ in 0..TRIES_MAX {
             let comparison = compare_batch(client, batch).await?;
-            let mut request = TxnRequest { compare: Vec::new(), success: Vec::new(), failure: Vec::new() };
+            let mut request = TxnRequest::default();
             let mut batch_counts = ImportCounts::default();
             for ((key, value), comparison) in batch.iter().zip(comparison) {
                 let revision = match (comparison, self.existing) {
@@ -208,7 +208,7 @@ impl Importer<'_> {
                         continue;
                     }
                     (Comparison::Different { .. }, Existing::Fail) => {
-                        return Err(Error::conflict(format!(
+                        return Err(Error::Conflict(format!(
                             "another client changed the key '{}' during the import",
                             excerpt(key)
                         )));
@@ -228,7 +228,8 @@ impl Importer<'_> {
                 return Ok(());
             }
         }
-        Err(Error::contended("other clients keep changing the keys that are being imported; stop them and try again"))
+        let message = "other clients keep changing the keys that are being imported; stop them and try again";
+        Err(Error::Contended(message.to_owned()))
     }
 }
 

@@ -72,14 +72,6 @@ impl Error {
         Self::Invalid(message.into())
     }
 
-    fn conflict(message: impl Into<String>) -> Self {
-        Self::Conflict(message.into())
-    }
-
-    fn contended(message: impl Into<String>) -> Self {
-        Self::Contended(message.into())
-    }
-
     fn with(self, hint: &str) -> Self {
         Self::Hinted { cause: Box::new(self), hint: hint.to_owned() }
     }

@@ -199,7 +199,7 @@ impl<'a> StoppedMember<'a> {
         let origin = read_origin(directory, &directory.database(&file)?, &wal_dir, &mut warnings)?;
         // With several voters, another one may have applied these writes. The first start finds that out.
         if origin.unapplied_write > 0 && origin.others().all(|other| !other.votes) {
-            return Err(Error::conflict(format!(
+            return Err(Error::Conflict(format!(
                 "etcd's database is at index {}, and writes up to index {} are only in its write-ahead log; {}",
                 origin.applied,
                 origin.unapplied_write,
@@ -364,7 +364,7 @@ fn read_origin(
     let mut members = Vec::new();
     for ((etcd_id, votes), id) in roles.into_iter().zip((1..).map(NodeId::new)) {
         let Some(record) = stored.get(&etcd_id).filter(|record| !record.name.is_empty()) else {
-            return Err(Error::conflict(format!(
+            return Err(Error::Conflict(format!(
                 "etcd's member {etcd_id:x} has never started; start etcd again, and start that member or remove it \
                  with 'etcdctl member remove {etcd_id:x}'"
             )));
@@ -374,7 +374,7 @@ fn read_origin(
     }
     warnings.extend(mixed_peer_tls(stored.values()));
     let Some(me) = members.iter().find(|member| member.etcd_id == wal.ids.member).cloned() else {
-        return Err(Error::conflict(format!(
+        return Err(Error::Conflict(format!(
             "etcd's member {:x} was removed from its cluster, or has not caught up; migrate the current members",
             wal.ids.member
         )));
@@ -446,7 +446,7 @@ impl StoredMember {
             kept.cloned().unwrap_or_default()
         });
         let Some(address) = peer_url.split_once("://").and_then(|(_, address)| address.parse::<HostPort>().ok()) else {
-            return Err(Error::conflict(format!(
+            return Err(Error::Conflict(format!(
                 "etcd's member {name} has no peer URL with a host and a port; set an http or https one with 'etcdctl \
                  member update', or when you restore the snapshot"
             )));

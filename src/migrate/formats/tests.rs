@@ -47,7 +47,7 @@ fn written(format: Format, all: &BTreeMap<Vec<u8>, Vec<u8>>) -> (String, Vec<Ite
     let mut writer = Writer::new(format, Vec::new()).unwrap();
     let mut skipped = Vec::new();
     for (key, value) in all {
-        match writer.put(&key.clone().into(), &value.clone().into()) {
+        match writer.put(&key.clone().into(), &value.clone().into(), 0) {
             Ok(()) => {}
             Err(WriteError::Unsupported(error)) => skipped.push(error),
             Err(WriteError::Failed(error)) => panic!("{error}"),

@@ -59,10 +59,11 @@ impl<W: Write> Writer<W> {
         self.written
     }
 
-    pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes) -> Result<(), WriteError> {
+    /// `lease` is 0 for a key without one. Only JSON lines record it.
+    pub(crate) fn put(&mut self, key: &Bytes, value: &Bytes, lease: u64) -> Result<(), WriteError> {
         let unsupported = |reason: &str| Err(WriteError::Unsupported(ItemError::of_key(key, reason)));
         match self.format {
-            Format::Jsonl => self.put_record(key, value, None)?,
+            Format::Jsonl => self.put_record(key, value, lease)?,
             Format::Csv => self.put_row(key, value, b',')?,
             Format::Tsv => self.put_row(key, value, b'\t')?,
             Format::Json | Format::Yaml | Format::Toml => self.put_entry(key, value)?,
@@ -110,23 +111,13 @@ impl<W: Write> Writer<W> {
         Ok(())
     }
 
-    /// Like [`Self::put`], for a key on a lease. Only JSON lines record the lease.
-    pub(crate) fn put_leased(&mut self, key: &Bytes, value: &Bytes, lease: u64) -> Result<(), WriteError> {
-        if self.format != Format::Jsonl {
-            return self.put(key, value);
-        }
-        self.put_record(key, value, Some(lease))?;
-        self.written += 1;
-        Ok(())
-    }
-
-    fn put_record(&mut self, key: &[u8], value: &[u8], lease: Option<u64>) -> io::Result<()> {
+    fn put_record(&mut self, key: &[u8], value: &[u8], lease: u64) -> io::Result<()> {
         let field = |name: &str, bytes: &[u8]| match std::str::from_utf8(bytes) {
             Ok(text) => (name.to_owned(), json!(text)),
             Err(_) => (format!("{name}_base64"), json!(STANDARD.encode(bytes))),
         };
         let mut line: Map<String, Value> = [field("key", key), field("value", value)].into_iter().collect();
-        line.extend(lease.map(|lease| ("lease".to_owned(), json!(lease))));
+        line.extend((lease != 0).then(|| ("lease".to_owned(), json!(lease))));
         serde_json::to_writer(&mut self.out, &line)?;
         writeln!(self.out)
     }
@@ -173,13 +164,7 @@ impl<W: Write> Writer<W> {
                 writeln!(self.out)?;
             }
             Format::Json => writeln!(self.out, "\n}}")?,
-            Format::Jsonl
-            | Format::Csv
-            | Format::Tsv
-            | Format::Env
-            | Format::Properties
-            | Format::Yaml
-            | Format::Toml => {}
+            _ => {}
         }
         self.out.flush()?;
         Ok(self.out)

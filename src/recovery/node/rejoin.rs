@@ -200,10 +200,7 @@ fn write_file(state: &StateReader, shared: Option<Revision>, path: &Path) -> io:
         let page = view.range(&read).map_err(io::Error::other)?;
         for record in page.records.iter().filter(|record| record.meta.mod_revision > after) {
             revisions.insert(record.meta.mod_revision);
-            let written = match record.meta.lease.get() {
-                0 => writer.put(record.key.as_bytes(), &record.value),
-                lease => writer.put_leased(record.key.as_bytes(), &record.value, lease),
-            };
+            let written = writer.put(record.key.as_bytes(), &record.value, record.meta.lease.get());
             written.map_err(|error| match error {
                 WriteError::Failed(error) => error,
                 WriteError::Unsupported(error) => io::Error::other(error.to_string()),

@@ -24,6 +24,8 @@ use crate::tls::{self, ClientTls, Stream};
 /// The largest response that is accepted, in bytes.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 
 /// A connection with at most one request in flight.
@@ -57,7 +59,7 @@ pub(super) enum ExchangeError {
 }
 
 /// Connects to a server, with TLS if its settings are given.
-pub(super) async fn dial(host: String, port: u16, tls: Option<ClientTls>) -> std::io::Result<TokioIo<Stream>> {
+async fn dial(host: String, port: u16, tls: Option<ClientTls>) -> std::io::Result<TokioIo<Stream>> {
     let stream = Names::system().connect(&host, port, Server::Unverified).await?;
     stream.set_nodelay(true)?;
     Ok(TokioIo::new(match tls {
@@ -71,6 +73,17 @@ impl Connection {
         let stream = dial(endpoint.host.clone(), endpoint.port, endpoint.tls.clone()).await?;
         let (sender, driver) = http1::handshake(stream).await.map_err(std::io::Error::other)?;
         Ok(Self { sender, driver: Some(Box::pin(driver)), authorization: endpoint.authorization.clone() })
+    }
+
+    /// The `old` connection if it is still open, or else a new one. The error is a code for reports.
+    pub(super) async fn reuse_or_open(old: Option<Self>, endpoint: &Endpoint) -> Result<Self, &'static str> {
+        if let Some(mut old) = old
+            && old.is_open().await
+        {
+            return Ok(old);
+        }
+        let opened = tokio::time::timeout(CONNECT_TIMEOUT, Self::open(endpoint)).await;
+        opened.map_err(|_| "connect_timeout")?.map_err(|_| "connect_failed")
     }
 
     /// Sends a request and reads the whole response.
@@ -134,7 +147,7 @@ impl Connection {
     }
 
     /// Whether another request can be sent. Polls the connection, because the server may close it at any time.
-    pub(super) async fn is_open(&mut self) -> bool {
+    async fn is_open(&mut self) -> bool {
         poll_fn(|context| {
             drive(&mut self.driver, context);
             Poll::Ready(())

@@ -23,61 +23,29 @@ pub(super) enum Effect {
     Write,
 }
 
-/// The kind of a single request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Operation {
-    Put,
-    Get,
-    Stale,
-    Txn,
-    /// A put whose value starts with its start time.
-    TimestampedPut,
-}
-
-impl Operation {
-    pub(super) fn choose(kind: Kind, random: &mut impl RngExt) -> Self {
-        match kind {
-            Kind::Put => Self::Put,
-            Kind::Get => Self::Get,
-            Kind::Stale => Self::Stale,
-            Kind::Txn => Self::Txn,
-            Kind::Watch { .. } => Self::TimestampedPut,
-            Kind::Mixed { reads_per_write } => match random.random_range(0..=reads_per_write) {
-                0 => Self::Put,
-                _ => Self::Get,
-            },
-        }
-    }
-
-    pub(super) fn effect(self) -> Effect {
-        match self {
-            Self::Put | Self::Txn | Self::TimestampedPut => Effect::Write,
-            Self::Get | Self::Stale => Effect::Read,
-        }
-    }
-}
-
 impl Plan {
-    /// The request of an operation on random keys.
+    /// The next request of the workload, on random keys. `moment` is the time since the start of the run.
     pub(super) fn request(
         &self,
-        operation: Operation,
         endpoint: &Endpoint,
         moment: Duration,
         random: &mut impl RngExt,
-    ) -> Result<Request<Full<Bytes>>, Error> {
-        let key = self.key(random);
-        let timestamped = |random| {
-            let moment = format!("{:0TIMESTAMP_DIGITS$}", moment.as_micros());
-            Bytes::from([moment.as_bytes(), &self.value(random)].concat())
+    ) -> (Effect, Result<Request<Full<Bytes>>, Error>) {
+        let kind = match self.config.kind {
+            Kind::Mixed { reads_per_write } if random.random_range(0..=reads_per_write) == 0 => Kind::Put,
+            kind => kind,
         };
+        let key = self.key(random);
         let path = |query: &str| format!("/v1/kv/{}{query}", Self::name(&self.path_prefix, key));
-        match operation {
-            Operation::Put => build(endpoint, Method::PUT, path(""), self.value(random)),
-            Operation::TimestampedPut => build(endpoint, Method::PUT, path(""), timestamped(random)),
-            Operation::Get => build(endpoint, Method::GET, path(""), Bytes::new()),
-            Operation::Stale => build(endpoint, Method::GET, path("?consistency=stale"), Bytes::new()),
-            Operation::Txn => {
+        let (method, target, body) = match kind {
+            Kind::Put => (Method::PUT, path(""), self.value(random)),
+            Kind::Get | Kind::Mixed { .. } => (Method::GET, path(""), Bytes::new()),
+            Kind::Stale => (Method::GET, path("?consistency=stale"), Bytes::new()),
+            Kind::Watch { .. } => {
+                let timestamp = format!("{:0TIMESTAMP_DIGITS$}", moment.as_micros());
+                (Method::PUT, path(""), [timestamp.as_bytes(), &self.value(random)].concat().into())
+            }
+            Kind::Txn => {
                 let own = self.text(key);
                 let other = self.text(self.key(random));
                 let value = self.value(random);
@@ -85,9 +53,10 @@ impl Plan {
                     "compare": [{"key": own, "target": "version", "op": ">=", "value": 0}],
                     "success": [{"put": {"key": own, "value": text(&value)}}, {"get": {"key": other}}],
                 });
-                build(endpoint, Method::POST, "/v1/txn".to_owned(), body.to_string().into())
+                (Method::POST, "/v1/txn".to_owned(), body.to_string().into())
             }
-        }
+        };
+        (if method == Method::GET { Effect::Read } else { Effect::Write }, build(endpoint, method, target, body))
     }
 
     /// The request that watches all keys of the run.

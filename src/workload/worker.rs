@@ -20,15 +20,13 @@ use tokio::task::JoinSet;
 use super::Error;
 use super::connection::{Connection, ExchangeError, HttpResponse};
 use super::plan::Plan;
-use super::requests::{Effect, Operation, TIMESTAMP_DIGITS};
+use super::requests::{Effect, TIMESTAMP_DIGITS};
 use super::stats::{RequestOutcome, ThreadStats};
 use crate::clock::{self, Instant};
 use crate::wire::{Code, OutcomeKind, Problem};
 
 /// How long a client waits after a failure, so that a dead cluster is not drowned in connections.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Clients that write the keys before a run.
 const PRELOAD_CLIENTS: u64 = 8;
@@ -71,8 +69,6 @@ struct Client {
     endpoint_index: usize,
     connection: Option<Connection>,
     random: SmallRng,
-    /// The start time of the current request, relative to the start of the run.
-    moment: Duration,
 }
 
 /// The send times of a client in an open loop.
@@ -84,7 +80,7 @@ struct Schedule {
 impl Client {
     fn new(plan: Arc<Plan>, index: usize) -> Self {
         let random = SmallRng::seed_from_u64(plan.config.seed.wrapping_add(1 + index as u64));
-        Self { plan, index, endpoint_index: index, connection: None, random, moment: Duration::ZERO }
+        Self { plan, index, endpoint_index: index, connection: None, random }
     }
 
     async fn run(mut self, stats: Arc<ThreadStats>, started: Instant) {
@@ -92,10 +88,14 @@ impl Client {
         let mut schedule = self.schedule(started);
         loop {
             let Some(began) = due(&mut schedule, end).await else { return };
-            let operation = Operation::choose(self.plan.config.kind, &mut self.random);
-            self.moment = clock::now().saturating_duration_since(started);
-            let (outcome, pause) = self.perform(operation).await;
-            stats.record(operation.effect(), outcome, clock::now() - began);
+            let moment = clock::now().saturating_duration_since(started);
+            let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
+            let (effect, request) = self.plan.request(endpoint, moment, &mut self.random);
+            let (outcome, pause) = match request {
+                Ok(request) => self.perform(effect, request).await,
+                Err(error) => (RequestOutcome::Unavailable(error.to_string()), Some(ERROR_PAUSE)),
+            };
+            stats.record(effect, outcome, clock::now() - began);
             if let Some(pause) = pause {
                 tokio::time::sleep_until((clock::now() + pause).min(end)).await;
             }
@@ -114,16 +114,11 @@ impl Client {
     }
 
     /// Sends one request. Returns its outcome and, after a failure, how long to pause.
-    async fn perform(&mut self, operation: Operation) -> (RequestOutcome, Option<Duration>) {
-        let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
-        let request = match self.plan.request(operation, endpoint, self.moment, &mut self.random) {
-            Ok(request) => request,
-            Err(error) => return (RequestOutcome::Unavailable(error.to_string()), Some(ERROR_PAUSE)),
-        };
+    async fn perform(&mut self, effect: Effect, request: Request<Full<Bytes>>) -> (RequestOutcome, Option<Duration>) {
         match self.send(request).await {
             Ok(answer) if answer.status.is_success() => (RequestOutcome::Done, None),
             Ok(answer) => {
-                let outcome = outcome_of(operation.effect(), answer.status, &answer.body);
+                let outcome = outcome_of(effect, answer.status, &answer.body);
                 (outcome, Some(self.pause_after(&answer)))
             }
             Err(outcome) => (outcome, Some(ERROR_PAUSE)),
@@ -138,42 +133,24 @@ impl Client {
 
     /// Sends over the connection, opening one if need be.
     async fn send(&mut self, request: Request<Full<Bytes>>) -> Result<HttpResponse, RequestOutcome> {
-        let is_open = match &mut self.connection {
-            Some(connection) => connection.is_open().await,
-            None => false,
-        };
-        if !is_open {
-            let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
-            match tokio::time::timeout(CONNECT_TIMEOUT, Connection::open(endpoint)).await {
-                Ok(Ok(connection)) => self.connection = Some(connection),
-                Ok(Err(_)) | Err(_) => {
-                    self.endpoint_index += 1;
-                    return Err(RequestOutcome::Unavailable("connect_failed".to_owned()));
-                }
-            }
-        }
-        // The connection is put back only after a complete response. Otherwise it can't be reused.
-        let Some(mut connection) = self.connection.take() else {
+        let endpoint = &self.plan.endpoints[self.endpoint_index % self.plan.endpoints.len()];
+        let Ok(mut connection) = Connection::reuse_or_open(self.connection.take(), endpoint).await else {
+            self.endpoint_index += 1;
             return Err(RequestOutcome::Unavailable("connect_failed".to_owned()));
         };
-        match tokio::time::timeout(self.plan.config.timeout, connection.exchange(request)).await {
+        let outcome = match tokio::time::timeout(self.plan.config.timeout, connection.exchange(request)).await {
             Ok(Ok(answer)) => {
+                // A connection can be reused only after a complete response.
                 self.connection = Some(connection);
-                Ok(answer)
+                return Ok(answer);
             }
-            Ok(Err(lost)) => {
-                self.endpoint_index += 1;
-                Err(match lost {
-                    ExchangeError::Unsent => RequestOutcome::Unavailable("connection_closed".to_owned()),
-                    ExchangeError::CertificateRejected => RequestOutcome::Refused("certificate_rejected".to_owned()),
-                    ExchangeError::Unanswered => RequestOutcome::Unknown("connection_lost".to_owned()),
-                })
-            }
-            Err(_) => {
-                self.endpoint_index += 1;
-                Err(RequestOutcome::Unknown("timeout".to_owned()))
-            }
-        }
+            Ok(Err(ExchangeError::Unsent)) => RequestOutcome::Unavailable("connection_closed".to_owned()),
+            Ok(Err(ExchangeError::CertificateRejected)) => RequestOutcome::Refused("certificate_rejected".to_owned()),
+            Ok(Err(ExchangeError::Unanswered)) => RequestOutcome::Unknown("connection_lost".to_owned()),
+            Err(_) => RequestOutcome::Unknown("timeout".to_owned()),
+        };
+        self.endpoint_index += 1;
+        Err(outcome)
     }
 }
 

@@ -10,7 +10,7 @@ use quorate::internals::workload::history::{
     self, Action, Consistency, Get, GetResponse, Operation, Outcome, Response, Violation,
 };
 use quorate::internals::workload::{
-    Credentials, LastAcknowledged, RATE_MAX, Recording, RecordingConfig, RecordingProtocol,
+    Credentials, LastAcknowledged, Mix, RATE_MAX, Recording, RecordingConfig, RecordingProtocol,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -76,7 +76,10 @@ impl Registers {
             deadline: DEADLINE,
             rest_max: BACKOFF_MAX,
             final_timeout: PATIENCE,
-            ..RecordingConfig::default()
+            mix: Mix::Default,
+            rate: None,
+            value_size: 0,
+            key_prefix: "history/".to_owned(),
         };
         let recording = Recording::start(protocol, access, &adapt(config), sink).unwrap();
         let notes = tokio::spawn(async move {
@@ -175,6 +178,7 @@ impl Registers {
         let writes = operations.iter().filter(|operation| operation.action.writes()).count();
         assert!(newest > 50 && stale > 0 && writes > 50, "too few operations to tell: {newest}, {stale}, {writes}");
         operations.extend(self.injected);
-        history::check_history(&operations).into_result()
+        let result = history::check_history(&operations);
+        result.violations.into_iter().next().map_or(Ok(result.summary), Err)
     }
 }

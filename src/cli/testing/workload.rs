@@ -22,6 +22,9 @@ use crate::process::signals::signal;
 use crate::workload::history::{Operation, Writer};
 use crate::workload::{Mix, NOTES_MAX, Recording, RecordingConfig, RecordingProtocol, Summary, WatchReport};
 
+/// The longest pause of a client after failures.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
 /// How often progress is shown.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -140,7 +143,7 @@ impl WorkloadCommand {
             value_size: usize::try_from(self.value_size.0).unwrap_or(usize::MAX),
             key_prefix: self.key_prefix.clone(),
             final_timeout: self.final_timeout.0,
-            ..RecordingConfig::default()
+            rest_max: BACKOFF_MAX,
         }
     }
 

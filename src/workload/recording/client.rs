@@ -20,15 +20,13 @@ use super::etcd_exchange::{self, NextPage};
 use super::exchange::{self, refused, unknown};
 use super::generator::ActionGenerator;
 use super::watch_checker::RevisionDigest;
-use super::{LastAcknowledged, RecordingContext, RecordingProtocol};
-use crate::workload::connection::{self, Connection, ExchangeError};
-use crate::workload::history::{Action, Get, List, Nanos, Operation, Outcome, Response};
+use super::{RecordingContext, RecordingProtocol};
+use crate::workload::connection::{self, CONNECT_TIMEOUT, Connection, ExchangeError};
+use crate::workload::history::{Action, Get, List, Operation, Outcome, Response};
 use crate::{clock, etcd_proto};
 
 /// How long after its deadline a client still waits for a response.
 const RESPONSE_SLACK: Duration = Duration::from_secs(4);
-
-pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The backoff after the first failure. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
@@ -154,7 +152,15 @@ impl Client {
             Outcome::Refused(_) | Outcome::Unknown(_) => self.failures = self.failures.saturating_add(1),
         }
         if action.writes() && matches!(&outcome, Outcome::Done(response) if !matches!(response, Response::Failed(_))) {
-            shared.acknowledged(LastAcknowledged { acknowledged: 0, sent, answered: clock::now() });
+            let answered = clock::now();
+            shared.counters.lock().acknowledged(answered);
+            shared.last_acknowledged.send_modify(|known| {
+                known.acknowledged += 1;
+                if sent > known.sent {
+                    known.sent = sent;
+                    known.answered = answered;
+                }
+            });
         }
         if shared.protocol != RecordingProtocol::Http {
             shared.changes.lock().extend(RevisionDigest::of_write(&action, &outcome));
@@ -242,19 +248,9 @@ impl Client {
             Ok(request) => request,
             Err(error) => return (refused(error.to_string()), None),
         };
-        let mut open = self.connections.remove(&node);
-        if let Some(connection) = &mut open
-            && !connection.is_open().await
-        {
-            open = None;
-        }
-        let mut connection = match open {
-            Some(connection) => connection,
-            None => match timeout(CONNECT_TIMEOUT, Connection::open(&endpoint)).await {
-                Ok(Ok(connection)) => connection,
-                Ok(Err(_)) => return (refused("connect_failed"), None),
-                Err(_) => return (refused("connect_timeout"), None),
-            },
+        let mut connection = match Connection::reuse_or_open(self.connections.remove(&node), &endpoint).await {
+            Ok(connection) => connection,
+            Err(code) => return (refused(code), None),
         };
         let answer = timeout(deadline + RESPONSE_SLACK, connection.exchange(request)).await;
         let lost = match answer {
@@ -285,26 +281,6 @@ fn client_interval(clients: usize, rate: u64) -> Duration {
     Duration::from_secs_f64(seconds)
 }
 
-impl RecordingContext {
-    /// Records an acknowledged write.
-    fn acknowledged(&self, last_acknowledged: LastAcknowledged) {
-        self.counters.lock().acknowledged(last_acknowledged.answered);
-        self.last_acknowledged.send_modify(|known| {
-            known.acknowledged += 1;
-            if last_acknowledged.sent > known.sent {
-                known.sent = last_acknowledged.sent;
-                known.answered = last_acknowledged.answered;
-            }
-        });
-    }
-
-    /// The time since the start of the recording.
-    pub(super) fn elapsed(&self) -> Nanos {
-        let elapsed = clock::now() - self.origin;
-        u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
-    }
-}
-
 /// The number of reading clients per node.
 const READERS: usize = 4;
 
@@ -318,7 +294,7 @@ pub(super) async fn read_all_keys(
     cut_short: impl Future<Output = ()>,
 ) -> u64 {
     let keys = shared.keys.used();
-    shared.counters.lock().keys(keys.len());
+    shared.counters.lock().counts.keys = keys.len() as u64;
     let nodes = shared.nodes();
     // The keys that any node has returned.
     let is_read = Mutex::new(vec![false; keys.len()]);

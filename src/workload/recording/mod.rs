@@ -54,20 +54,18 @@ pub const NOTES_MAX: usize = 1_024;
 const PREFIX_BYTES_MAX: usize = KEY_BYTES_MAX - 64;
 
 /// The mix of operations that clients run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mix {
     /// Puts, deletes, both with conditions, transactions over several keys, reads of every kind, listings.
-    #[default]
     Default,
     /// Puts and linearizable gets alone.
     Registers,
 }
 
 /// The protocol that the clients of a recording speak.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordingProtocol {
     /// Quorate's HTTP API.
-    #[default]
     Http,
     /// etcd's gRPC API.
     Etcd,
@@ -100,24 +98,6 @@ pub struct RecordingConfig {
     pub rest_max: Duration,
     /// How long reading all keys at the end may take.
     pub final_timeout: Duration,
-}
-
-impl Default for RecordingConfig {
-    fn default() -> Self {
-        Self {
-            endpoints: Vec::new(),
-            clients: 20,
-            keys: 50,
-            mix: Mix::Default,
-            rate: None,
-            seed: 1,
-            deadline: Duration::from_secs(1),
-            value_size: 0,
-            key_prefix: "history/".to_owned(),
-            rest_max: Duration::from_millis(500),
-            final_timeout: Duration::from_secs(60),
-        }
-    }
 }
 
 /// The count and timing of acknowledged writes.
@@ -162,6 +142,12 @@ struct RecordingContext {
 }
 
 impl RecordingContext {
+    /// The time since the start of the recording.
+    fn elapsed(&self) -> Nanos {
+        let elapsed = clock::now() - self.origin;
+        u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX)
+    }
+
     fn nodes(&self) -> usize {
         self.nodes.read().len()
     }
@@ -364,10 +350,6 @@ impl Counters {
         };
         let known = counts.by_code.contains_key(&cause.code) || counts.by_code.len() < CODES_MAX;
         *counts.by_code.entry(if known { cause.code.clone() } else { "other".to_owned() }).or_default() += 1;
-    }
-
-    fn keys(&mut self, keys: usize) {
-        self.counts.keys = keys as u64;
     }
 
     fn acknowledged(&mut self, at: Instant) {

@@ -20,7 +20,6 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::RecordingContext;
-use super::client::CONNECT_TIMEOUT;
 use super::etcd_exchange::{self, RANGE, bytes, prefix_end};
 use super::exchange::unknown;
 use super::watch_checker::{PreviousValues, WatchChecker};
@@ -33,7 +32,7 @@ use crate::etcd_proto::etcdserverpb::{
 };
 use crate::etcd_proto::mvccpb::event::EventType;
 use crate::etcd_proto::mvccpb::{Event, KeyValue};
-use crate::workload::connection;
+use crate::workload::connection::{self, CONNECT_TIMEOUT};
 use crate::workload::history::{Action, Consistency, Get, GetResponse, MALFORMED_ANSWER, Operation, Outcome, Response};
 
 /// How long a watcher stays at one node.

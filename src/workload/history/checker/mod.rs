@@ -91,19 +91,6 @@ pub struct Summary {
     pub span_seconds: f64,
 }
 
-impl CheckResult {
-    /// The first violation, if there is one.
-    ///
-    /// # Errors
-    /// The [`Violation`].
-    pub fn into_result(self) -> Result<Summary, Violation> {
-        match self.violations.into_iter().next() {
-            None => Ok(self.summary),
-            Some(violation) => Err(violation),
-        }
-    }
-}
-
 /// Checks a history. Its operations may be in any order.
 #[must_use]
 pub fn check_history(operations: &[Operation]) -> CheckResult {
@@ -295,30 +282,6 @@ pub enum ViolationKind {
     Undecided,
 }
 
-impl ViolationKind {
-    /// Its name in reports.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::StaleRead => "stale_read",
-            Self::LostWrite => "lost_write",
-            Self::AppliedTwice => "applied_twice",
-            Self::Phantom => "phantom",
-            Self::Resurrected => "resurrected",
-            Self::SplitTransaction => "split_transaction",
-            Self::MixedPage => "mixed_page",
-            Self::BeyondBound => "beyond_bound",
-            Self::SeenTooEarly => "seen_too_early",
-            Self::WentBack => "went_back",
-            Self::RevisionTwice => "revision_twice",
-            Self::WrongAnswer => "wrong_answer",
-            Self::MalformedAnswer => "malformed_answer",
-            Self::NotLinearizable => "not_linearizable",
-            Self::Undecided => "undecided",
-        }
-    }
-}
-
 /// An anomaly in a history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
 #[error("{}", self.line())]
@@ -349,7 +312,7 @@ impl Violation {
 
     fn line(&self) -> String {
         let key = self.key.as_ref().map_or_else(String::new, |key| format!("key {key}: "));
-        format!("{}: {key}{}", self.kind.as_str(), self.message)
+        format!("{}: {key}{}", serde_json::json!(self.kind).as_str().unwrap_or_default(), self.message)
     }
 }
 

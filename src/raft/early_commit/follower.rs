@@ -294,10 +294,7 @@ mod tests {
     fn notified(report: impl Fn(u64) -> Option<HealthReport>, voters: u64, me: u64, leader: u64) -> Vec<u64> {
         let contacts = Contacts::default();
         for id in (1..=voters).filter(|id| *id != me) {
-            match report(id) {
-                Some(report) => contacts.probed(NodeId::new(id), rtt(me, id), report),
-                None => contacts.responded(NodeId::new(id), rtt(me, id)),
-            }
+            contacts.probed(NodeId::new(id), rtt(me, id), report(id));
         }
         let members: BTreeMap<_, _> = (1..=voters).map(|id| (NodeId::new(id), Member::default())).collect();
         let membership = Membership::new(vec![members.keys().copied().collect()], members).unwrap();

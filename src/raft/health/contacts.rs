@@ -135,13 +135,13 @@ impl Contacts {
         });
     }
 
-    /// Records the response to a probe.
-    pub(in crate::raft) fn probed(&self, id: NodeId, took: Duration, report: HealthReport) {
+    /// Records the response to a probe. A member that does not know this node yet sends no report.
+    pub(in crate::raft) fn probed(&self, id: NodeId, took: Duration, report: Option<HealthReport>) {
         self.responded(id, took);
         self.update(id, |contact| {
             contact.peak_rtt = Some(took.max(contact.peak_rtt.unwrap_or_default() * 3 / 4));
             contact.probed = Some(clock::now());
-            contact.report = Some(report);
+            contact.report = report;
         });
     }
 

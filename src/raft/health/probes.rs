@@ -54,10 +54,17 @@ impl Probes<'_> {
     pub(super) async fn report(self, mut pipe: Option<Box<dyn Pipe>>) -> Option<Box<dyn Pipe>> {
         let Self { peers, id, member } = self;
         let timeout = peers.contacts.timers().election_max;
-        let result = peers.call_on(&mut pipe, id, member, &self.report_request(), timeout).await;
-        // After a rejection, the address may lead to another node by now.
-        let Ok((Response::Health(report), took)) = result else { return None };
-        peers.contacts.probed(id, took, report);
+        let mut result = peers.call_on(&mut pipe, id, member, &self.report_request(), timeout).await;
+        if matches!(result, Err(PeerError::Refused(_))) {
+            // With mutual TLS, a member that lacks the entry which added this node may still report its status.
+            result = peers.call_on(&mut pipe, id, member, &Request::LeadershipStatus, timeout).await;
+        }
+        match result {
+            Ok((Response::Health(report), took)) => peers.contacts.probed(id, took, Some(report)),
+            Ok((_, took)) => peers.contacts.probed(id, took, None),
+            // After a rejection, the address may lead to another node by now.
+            Err(_) => return None,
+        }
         pipe
     }
 
@@ -136,5 +143,60 @@ impl Probes<'_> {
         let channels = [Channel::Control, Channel::Append, Channel::Forward];
         let calls = channels.map(|channel| peers.call_located(id, member, channel, &request, timeout));
         join_all(calls).await.iter().all(Result::is_ok)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::raft::peer::messages::{decode_request, encode_response};
+    use crate::transport::memory::Network;
+    use crate::transport::{BoxFuture, PeerHandler};
+    use crate::types::{ClusterId, Term};
+
+    /// Member 2, which does not know its caller. Without a leader, it accepts a request for its status.
+    struct LaggingMember {
+        has_leader: bool,
+    }
+
+    impl PeerHandler for LaggingMember {
+        fn handle(&self, _: Channel, request: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+            let vote = Vote::new(Term::new(1), NodeId::new(2));
+            let status = LeadershipStatus { vote, leads: false, committed: None, membership: None };
+            let response = match decode_request(&request, ClusterId::new(1), NodeId::new(2)).unwrap().1 {
+                Request::LeadershipStatus if !self.has_leader => Response::LeadershipStatus(status),
+                _ => Response::Refused("this node knows no such member".into()),
+            };
+            Box::pin(std::future::ready(encode_response(&response).ok()))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_member_that_does_not_know_this_node_yet_counts_as_reachable_if_it_reports_its_status() {
+        for has_leader in [false, true] {
+            let network = Network::new();
+            network.serve("n2:1", Arc::new(LaggingMember { has_leader }));
+            let peers = Peers {
+                transport: Arc::new(network.endpoint("n9:1")),
+                cluster: ClusterId::new(1),
+                me: NodeId::new(9),
+                book: Default::default(),
+                zone: "".into(),
+                compressor: Default::default(),
+                clocks: Default::default(),
+                notices: Default::default(),
+                contacts: Default::default(),
+                witness: Arc::default(),
+            };
+            let id = NodeId::new(2);
+            let member = Member { peer_addr: "n2:1".into(), ..Member::default() };
+            Probes { peers: &peers, id, member: &member }.report(None).await;
+            assert_eq!(peers.contacts.responds_to_probes(id), !has_leader);
+            assert_eq!(peers.contacts.report(id), None);
+        }
     }
 }

@@ -4,7 +4,7 @@
 //! its end, as by a real member. It uses no randomness and only Tokio's clock, so a run on one thread with paused time
 //! is reproducible. Handshakes, frames and connection limits are not modelled. Requests are never duplicated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, PeerHandler, Transport};
+use super::{BoxFuture, CallError, Channel, FRAME_BYTES_MAX, PeerHandler, Pipe, Transport};
 use crate::clock::{self, Instant};
 
 /// An in-process network. Clones share its state.
@@ -216,5 +216,53 @@ impl Transport for MemoryTransport {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(self.bounded_call(peer, channel, request, deadline))
+    }
+
+    fn pipe<'a>(
+        &'a self,
+        peer: &'a str,
+        channel: Channel,
+        _deadline: Instant,
+    ) -> BoxFuture<'a, Result<Box<dyn Pipe>, CallError>> {
+        let pipe =
+            SerialPipe { transport: self.clone(), peer: peer.to_owned(), channel, unsent: VecDeque::new(), call: None };
+        Box::pin(std::future::ready(Ok(Box::new(pipe) as Box<dyn Pipe>)))
+    }
+}
+
+/// Makes one call after the other: it sends each request once its response is awaited.
+struct SerialPipe {
+    transport: MemoryTransport,
+    peer: String,
+    channel: Channel,
+    unsent: VecDeque<Bytes>,
+    /// Kept here, so that waiting for it is cancel-safe.
+    call: Option<BoxFuture<'static, Result<Bytes, CallError>>>,
+}
+
+impl Pipe for SerialPipe {
+    fn send<'a>(&'a mut self, request: Bytes, _deadline: Instant) -> BoxFuture<'a, Result<(), CallError>> {
+        self.unsent.push_back(request);
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            let call = self.call.get_or_insert_with(|| {
+                let transport = self.transport.clone();
+                let peer = self.peer.clone();
+                let channel = self.channel;
+                let request = self.unsent.pop_front();
+                Box::pin(async move {
+                    match request {
+                        Some(request) => transport.call(&peer, channel, request, deadline).await,
+                        None => Err(CallError::NoAnswer { peer, reason: "no request is in flight".to_owned() }),
+                    }
+                })
+            });
+            let response = call.await;
+            self.call = None;
+            response
+        })
     }
 }

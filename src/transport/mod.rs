@@ -17,7 +17,6 @@ pub(crate) mod memory;
 pub mod metrics;
 mod pipe;
 mod pool;
-mod serial_pipe;
 pub mod tcp;
 #[cfg(test)]
 mod tests;
@@ -29,7 +28,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-pub(crate) use self::serial_pipe::SerialPipe;
 use crate::clock::Instant;
 pub use crate::net::names::{LookupCallback, LookupError, Names};
 
@@ -203,7 +201,7 @@ pub trait Transport: Send + Sync + 'static {
         false
     }
 
-    /// Whether this transport supports [`Self::pipe`].
+    /// Whether a [`Self::pipe`] has several requests in flight. Without that, only snapshots use one.
     fn has_pipes(&self) -> bool {
         false
     }

@@ -37,7 +37,7 @@ use crate::raft::rollback::lost_entries::AckTracker;
 use crate::raft::types::{LogId, Responses, Snapshot, TypeConfig, Vote};
 use crate::raft::witness::adapter::{self, WitnessClient};
 use crate::replica::snapshot_store::SnapshotHandle;
-use crate::transport::{CallError, Channel, Pipe, SerialPipe};
+use crate::transport::{CallError, Channel, Pipe};
 use crate::types::{Member, NodeId};
 
 /// An append may wait for a slow disk on the other side: it gets at least this long, whatever the heartbeat interval.
@@ -167,12 +167,8 @@ impl PeerClient {
 
     /// Opens a connection for pipelined requests.
     pub(in crate::raft) async fn pipe(&self, channel: Channel, deadline: Instant) -> Result<Box<dyn Pipe>, PeerError> {
-        let transport = &self.network.peers.transport;
         let address = self.member().peer_addr.clone();
-        if !transport.has_pipes() {
-            return Ok(Box::new(SerialPipe::new(Arc::clone(transport), address, channel)));
-        }
-        Ok(transport.pipe(&address, channel, deadline).await?)
+        Ok(self.network.peers.transport.pipe(&address, channel, deadline).await?)
     }
 
     pub(in crate::raft) async fn call(

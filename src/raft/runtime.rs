@@ -143,69 +143,48 @@ impl AsyncRuntime for HostRuntime {
 #[derive(Debug)]
 pub struct FifoWatch;
 
-/// The sending half of a [`FifoWatch`].
-#[derive(Debug)]
-pub struct FifoSender<T>(latest_value::Sender<T>);
-
-/// The receiving half of a [`FifoWatch`].
-#[derive(Debug)]
-pub struct FifoReceiver<T>(latest_value::Receiver<T>);
-
-impl<T> Clone for FifoSender<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<T> Clone for FifoReceiver<T> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
 impl Watch for FifoWatch {
-    type Sender<T: OptionalSend + OptionalSync> = FifoSender<T>;
-    type Receiver<T: OptionalSend + OptionalSync> = FifoReceiver<T>;
+    type Sender<T: OptionalSend + OptionalSync> = latest_value::Sender<T>;
+    type Receiver<T: OptionalSend + OptionalSync> = latest_value::Receiver<T>;
     type Ref<'a, T: OptionalSend + 'a> = latest_value::Ref<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Self::Sender<T>, Self::Receiver<T>) {
-        let (sender, receiver) = latest_value::channel(init);
-        (FifoSender(sender), FifoReceiver(receiver))
+        latest_value::channel(init)
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatch, T> for FifoSender<T> {
+impl<T: OptionalSend + OptionalSync> WatchSender<FifoWatch, T> for latest_value::Sender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        self.0.send(value).map_err(|refused| SendError(refused.0))
+        Self::send(self, value).map_err(|refused| SendError(refused.0))
     }
 
     fn send_if_modified<F>(&self, modify: F) -> bool
     where
         F: FnOnce(&mut T) -> bool,
     {
-        self.0.send_if_modified(modify)
+        Self::send_if_modified(self, modify)
     }
 
     fn borrow_watched(&self) -> latest_value::Ref<'_, T> {
-        self.0.borrow()
+        Self::borrow(self)
     }
 
-    fn subscribe(&self) -> FifoReceiver<T> {
-        FifoReceiver(self.0.subscribe())
+    fn subscribe(&self) -> latest_value::Receiver<T> {
+        Self::subscribe(self)
     }
 }
 
-impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for FifoReceiver<T> {
+impl<T: OptionalSend + OptionalSync> WatchReceiver<FifoWatch, T> for latest_value::Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
-        self.0.changed().await.map_err(|_| RecvError(()))
+        Self::changed(self).await.map_err(|_| RecvError(()))
     }
 
     fn borrow_watched(&self) -> latest_value::Ref<'_, T> {
-        self.0.borrow()
+        Self::borrow(self)
     }
 
     fn borrow_and_update(&mut self) -> latest_value::Ref<'_, T> {
-        self.0.borrow_and_update()
+        Self::borrow_and_update(self)
     }
 }
 

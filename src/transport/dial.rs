@@ -95,7 +95,7 @@ impl Dialer {
         })?;
         let version = handshake::parse_answer(SUPPORTED_VERSIONS, answer)?;
         let Some(outdated) = &self.outdated else { return Ok(frames) };
-        if version == AMBIGUOUS_VERSION && probe_is_outdated(&mut frames).await? {
+        if version == AMBIGUOUS_VERSION && handshake::is_outdated(&frames.exchange(LEVEL_PROBE).await?) {
             if outdated.lock().insert(self.address.clone()) {
                 tracing::warn!(address = self.address, "ignoring a peer that runs a release before 0.4.0; upgrade it");
             }
@@ -133,12 +133,6 @@ impl Dialer {
         let connect = |address| first_to_end(self.redial, move || connect(address, self.source_ip));
         Ok(self.names.connect_to_peer(host, port, connect).await?.0)
     }
-}
-
-async fn probe_is_outdated(frames: &mut FramedConnection) -> Result<bool, String> {
-    frames.write(LEVEL_PROBE).await.map_err(|error| error.source.to_string())?;
-    let reply = frames.next().await.map_err(|error| error.to_string())?;
-    Ok(handshake::is_outdated(&reply.ok_or("it closed the connection without a response")?))
 }
 
 /// A source of the other IP version is not used.

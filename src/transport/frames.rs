@@ -167,6 +167,18 @@ impl FramedConnection {
         }
     }
 
+    /// The next frame, which must come because a request was sent.
+    pub(super) async fn response(&mut self) -> Result<Bytes, String> {
+        let response = self.next().await.map_err(|error| error.to_string())?;
+        response.ok_or_else(|| "it closed the connection without a response".to_owned())
+    }
+
+    /// Sends a request, and reads its response.
+    pub(super) async fn exchange(&mut self, request: &[u8]) -> Result<Bytes, String> {
+        self.write(request).await.map_err(|error| error.source.to_string())?;
+        self.response().await
+    }
+
     /// Takes the next frame from the buffer, if it is complete.
     fn take_frame(&mut self) -> io::Result<Option<Bytes>> {
         let Some(header) = self.inbox.first_chunk::<HEADER_BYTES>() else { return Ok(None) };

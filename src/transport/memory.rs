@@ -46,13 +46,11 @@ struct Link {
 
 impl Network {
     /// A network without members, faults or delays.
-    #[must_use]
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
     /// The transport with which the member at `address` makes calls.
-    #[must_use]
     pub(crate) fn endpoint(&self, address: &str) -> MemoryTransport {
         MemoryTransport { network: self.clone(), address: address.to_owned() }
     }

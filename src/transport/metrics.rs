@@ -39,20 +39,8 @@ struct ErrorLabels {
     error: &'static str,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct PeerLabels {
-    peer: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ChannelLabels {
-    channel: Channel,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RejectionLabels {
-    reason: &'static str,
-}
+/// The name and the value of a series' only label.
+type Label<T> = [(&'static str, T); 1];
 
 type SecondsGauge = Gauge<f64, AtomicU64>;
 
@@ -70,14 +58,14 @@ pub struct TransportMetrics {
     sent: Family<PeerChannelLabels, Counter>,
     received: Family<PeerChannelLabels, Counter>,
     duration: Family<PeerChannelLabels, Histogram, fn() -> Histogram>,
-    round_trip: Family<PeerLabels, SecondsGauge>,
+    round_trip: Family<Label<String>, SecondsGauge>,
     connections: Gauge,
     pub(super) frame_bytes: Gauge,
     pub(super) listener_received: Counter,
     pub(super) listener_sent: Counter,
     accepted: Counter,
-    refused: Family<RejectionLabels, Counter>,
-    requests: Family<ChannelLabels, Counter>,
+    refused: Family<Label<&'static str>, Counter>,
+    requests: Family<Label<Channel>, Counter>,
 }
 
 impl Default for TransportMetrics {
@@ -155,13 +143,13 @@ impl TransportMetrics {
 
     /// The gauge of one peer's round-trip time.
     pub(super) fn round_trip(&self, peer: &str) -> RoundTripGauge {
-        let labels = PeerLabels { peer: peer.to_owned() };
+        let labels = [("peer", peer.to_owned())];
         RoundTripGauge { family: self.round_trip.clone(), labels, gauge: OnceLock::new() }
     }
 
     /// Removes all series of a peer.
     pub(super) fn forget(&self, peer: &str) {
-        self.round_trip.remove(&PeerLabels { peer: peer.to_owned() });
+        self.round_trip.remove(&[("peer", peer.to_owned())]);
         for channel in Channel::ALL {
             let labels = PeerChannelLabels { peer: peer.to_owned(), channel };
             for family in [&self.calls, &self.connects, &self.sent, &self.received] {
@@ -181,20 +169,20 @@ impl TransportMetrics {
     }
 
     pub(super) fn connection_refused(&self, reason: &'static str) {
-        self.refused.get_or_create(&RejectionLabels { reason }).inc();
+        self.refused.get_or_create(&[("reason", reason)]).inc();
     }
 
     /// The counter of one channel's requests.
     pub(super) fn requests(&self, channel: Channel) -> Counter {
-        self.requests.get_or_create_owned(&ChannelLabels { channel })
+        self.requests.get_or_create_owned(&[("channel", channel)])
     }
 }
 
 /// One peer's round-trip time. The series is absent until the first measurement.
 #[derive(Debug)]
 pub(super) struct RoundTripGauge {
-    family: Family<PeerLabels, SecondsGauge>,
-    labels: PeerLabels,
+    family: Family<Label<String>, SecondsGauge>,
+    labels: Label<String>,
     gauge: OnceLock<SecondsGauge>,
 }
 

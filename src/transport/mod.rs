@@ -55,7 +55,6 @@ impl Channel {
     pub const ALL: [Self; 5] = [Self::Heartbeat, Self::Append, Self::Control, Self::Snapshot, Self::Forward];
 
     /// The name in metrics and logs.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Heartbeat => "heartbeat",
@@ -67,13 +66,11 @@ impl Channel {
     }
 
     /// Its number on the wire.
-    #[must_use]
     pub const fn code(self) -> u8 {
         self as u8
     }
 
     /// The channel of a number; `None` if this program knows no such channel.
-    #[must_use]
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|channel| channel.code() == code)
     }

@@ -72,55 +72,50 @@ impl TcpPipe {
         self.peer.close_idle();
         self.fail(reason)
     }
-
-    async fn send(&mut self, request: Bytes, deadline: Instant) -> Result<(), CallError> {
-        if request.len() > FRAME_BYTES_MAX {
-            return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
-        }
-        // Take the connection out of the pipe, so that a cancelled write drops it. It would be unusable.
-        let Some(mut frames) = self.frames.take() else { return Err(self.fail("the connection is closed")) };
-        let at = clock::now();
-        match timeout_at(deadline, frames.write(&request)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(self.broke(error.source)),
-            Err(_elapsed) => return Err(self.fail("timed out sending the request")),
-        }
-        self.frames = Some(frames);
-        self.sent.push_back(InFlightRequest { at, bytes: request.len() });
-        Ok(())
-    }
-
-    async fn answer(&mut self, deadline: Instant) -> Result<Bytes, CallError> {
-        if self.sent.is_empty() {
-            return Err(self.fail("no request is in flight"));
-        }
-        let Some(frames) = self.frames.as_mut() else { return Err(self.fail("the connection is closed")) };
-        let answer = match timeout_at(deadline, frames.next()).await {
-            Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Err(self.broke("it closed the connection without a response")),
-            Ok(Err(error)) => return Err(self.broke(error)),
-            Err(_elapsed) => return Err(self.fail("the deadline passed")),
-        };
-        if self.peer.is_misdirected(&self.address, frames, &answer) {
-            self.frames = None;
-        }
-        if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {
-            let ended = clock::now();
-            let took: Duration = ended - at;
-            self.peer.answered(self.channel, took, ended - self.epoch);
-            self.peer.pool(self.channel).metrics.answered(bytes, answer.len(), took.as_secs_f64());
-        }
-        Ok(answer)
-    }
 }
 
 impl Pipe for TcpPipe {
     fn send<'a>(&'a mut self, request: Bytes, deadline: Instant) -> BoxFuture<'a, Result<(), CallError>> {
-        Box::pin(Self::send(self, request, deadline))
+        Box::pin(async move {
+            if request.len() > FRAME_BYTES_MAX {
+                return Err(CallError::TooLarge { bytes: request.len(), limit: FRAME_BYTES_MAX });
+            }
+            // Take the connection out of the pipe, so that a cancelled write drops it. It would be unusable.
+            let Some(mut frames) = self.frames.take() else { return Err(self.fail("the connection is closed")) };
+            let at = clock::now();
+            match timeout_at(deadline, frames.write(&request)).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => return Err(self.broke(error.source)),
+                Err(_elapsed) => return Err(self.fail("timed out sending the request")),
+            }
+            self.frames = Some(frames);
+            self.sent.push_back(InFlightRequest { at, bytes: request.len() });
+            Ok(())
+        })
     }
 
     fn answer<'a>(&'a mut self, deadline: Instant) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        Box::pin(Self::answer(self, deadline))
+        Box::pin(async move {
+            if self.sent.is_empty() {
+                return Err(self.fail("no request is in flight"));
+            }
+            let Some(frames) = self.frames.as_mut() else { return Err(self.fail("the connection is closed")) };
+            let answer = match timeout_at(deadline, frames.response()).await {
+                Ok(Ok(answer)) => answer,
+                Ok(Err(error)) => return Err(self.broke(error)),
+                Err(_elapsed) => return Err(self.fail("the deadline passed")),
+            };
+            if self.peer.is_misdirected(&self.address, frames, &answer) {
+                self.frames = None;
+            }
+            if let Some(InFlightRequest { at, bytes }) = self.sent.pop_front() {
+                let ended = clock::now();
+                let took: Duration = ended - at;
+                self.peer.answered(self.channel, took, ended - self.epoch);
+                self.peer.pool(self.channel).metrics.answered(bytes, answer.len(), took.as_secs_f64());
+            }
+            Ok(answer)
+        })
     }
 }
 

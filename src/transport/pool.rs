@@ -104,10 +104,7 @@ impl Drop for FirstResponse<'_> {
 }
 
 pub(super) async fn receive(mut frames: FramedConnection) -> Received {
-    let response = match frames.next().await {
-        Ok(response) => response.ok_or_else(|| "it closed the connection without a response".to_owned()),
-        Err(error) => Err(error.to_string()),
-    };
+    let response = frames.response().await;
     (frames, response)
 }
 

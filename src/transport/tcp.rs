@@ -148,7 +148,6 @@ enum ExchangeError {
 
 impl TcpTransport {
     /// A transport without connections, which counts in `metrics`.
-    #[must_use]
     pub fn new(metrics: TransportMetrics) -> Self {
         Self {
             peers: RwLock::default(),
@@ -167,7 +166,6 @@ impl TcpTransport {
     }
 
     /// Encrypts all connections, if `tls` is set.
-    #[must_use]
     pub fn with_tls(mut self, tls: Option<NodeTls>) -> Self {
         self.tls = tls.filter(NodeTls::secures_peers);
         self
@@ -182,21 +180,18 @@ impl TcpTransport {
     }
 
     /// Extends the default connect timeout, if it is too short for this round-trip time.
-    #[must_use]
     pub(crate) fn with_rtt(mut self, rtt: Duration) -> Self {
         self.configured_rtt = rtt;
         self
     }
 
     /// Connects from this local address, which a peer may compare with this node's certificate.
-    #[must_use]
     pub(crate) fn with_source_ip(mut self, source_ip: Option<IpAddr>) -> Self {
         self.source_ip = source_ip;
         self
     }
 
     /// Takes each address as the path of a Unix socket.
-    #[must_use]
     pub(crate) fn with_socket_files(mut self, uses_socket_files: bool) -> Self {
         self.uses_socket_files = uses_socket_files;
         self
@@ -204,7 +199,6 @@ impl TcpTransport {
 
     /// Gives the calls of one thread, Raft's, connections of their own. No other work can then hold them. They also
     /// stay registered with that thread's runtime, so they are served while another runtime is blocked.
-    #[must_use]
     pub(crate) fn with_reserved_thread(mut self, thread: ThreadId) -> Self {
         self.reserved_thread = Some(thread);
         self
@@ -400,12 +394,7 @@ impl TcpTransport {
         let opened = timeout_at(deadline, self.dialer(address, channel, tls).open());
         let opened = opened.await.unwrap_or_else(|_elapsed| Err("no connection by the deadline".to_owned()));
         let mut frames = opened.map_err(|reason| ExchangeError::NotSent(reason).of(address))?;
-        let exchange = async {
-            frames.write(&request).await.map_err(|error| error.source.to_string())?;
-            let answer = frames.next().await.map_err(|error| error.to_string())?;
-            answer.ok_or_else(|| "it closed the connection without a response".to_owned())
-        };
-        let answer = timeout_at(deadline, exchange).await;
+        let answer = timeout_at(deadline, frames.exchange(&request)).await;
         let answer = answer.unwrap_or_else(|_elapsed| Err("the deadline passed".to_owned()));
         answer.map_err(|reason| ExchangeError::Sent(reason).of(address))
     }

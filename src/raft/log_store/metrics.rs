@@ -88,13 +88,8 @@ impl LogMetrics {
 }
 
 /// Reads raft-log's own statistics at each scrape.
+#[derive(Debug)]
 pub(super) struct WalCollector(pub(super) Weak<Inner>);
-
-impl fmt::Debug for WalCollector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WalCollector")
-    }
-}
 
 impl Collector for WalCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use futures::future::join3;
 use openraft::RaftMetrics;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{InitializeError, RaftError};
 use openraft::raft::AppendEntriesRequest;
 use prometheus_client::metrics::counter::Counter;

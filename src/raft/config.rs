@@ -42,15 +42,6 @@ pub struct Timers {
     pub election_max: Duration,
 }
 
-impl Timers {
-    /// Timers for links with this round-trip time.
-    pub fn for_rtt(rtt: Duration) -> Self {
-        let rtt = rtt.clamp(LAN_RTT, RTT_MAX);
-        let election_min = (rtt * ELECTION_PER_RTT).max(ELECTION_MIN);
-        Self { rtt, heartbeat: (rtt * 3).max(HEARTBEAT_MIN), election_min, election_max: election_min * 2 }
-    }
-}
-
 /// A leader counts as lost after it has been silent for this many longest election timeouts.
 const SILENCE_ELECTIONS: u32 = 2;
 
@@ -78,6 +69,13 @@ const SHORT_STALL_MAX: Duration = Duration::from_secs(1);
 const STORE_TIME: Duration = Duration::from_secs(2);
 
 impl Timers {
+    /// Timers for links with this round-trip time.
+    pub fn for_rtt(rtt: Duration) -> Self {
+        let rtt = rtt.clamp(LAN_RTT, RTT_MAX);
+        let election_min = (rtt * ELECTION_PER_RTT).max(ELECTION_MIN);
+        Self { rtt, heartbeat: (rtt * 3).max(HEARTBEAT_MIN), election_min, election_max: election_min * 2 }
+    }
+
     pub(super) fn probe_interval(&self) -> Duration {
         (self.failover_silence() / 3).min(PROBE_INTERVAL_MAX)
     }
@@ -196,6 +194,12 @@ const LEARNER_LAG_MAX: u64 = 20_000;
 /// The most entries in one append call; their bytes are bounded by the log store's read limit.
 const APPEND_ENTRIES_MAX: u64 = 1_024;
 
+/// The overlay, the log between two snapshots, and a chunk of the log are each limited to the disk's size divided by
+/// these. The open chunk can't be purged.
+const OVERLAY_DIVISOR: u64 = 64;
+const SNAPSHOT_LOG_DIVISOR: u64 = 16;
+const CHUNK_DIVISOR: u64 = 64;
+
 impl RaftConfig {
     /// For tests: small caches, the timers of a local network, and no automatic snapshots.
     #[cfg(test)]
@@ -252,15 +256,7 @@ impl RaftConfig {
         }
         .validate()
     }
-}
 
-/// The overlay, the log between two snapshots, and a chunk of the log are each limited to the disk's size divided by
-/// these. The open chunk can't be purged.
-const OVERLAY_DIVISOR: u64 = 64;
-const SNAPSHOT_LOG_DIVISOR: u64 = 16;
-const CHUNK_DIVISOR: u64 = 64;
-
-impl RaftConfig {
     /// These settings, lowered where they are too large for the smallest disk of the data directory.
     pub(crate) fn fitted_to_disk(&self) -> Self {
         let mut config = self.clone();

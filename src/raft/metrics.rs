@@ -1,6 +1,6 @@
 //! Metrics of proposals, reads, elections, applies, checkpoints and snapshots.
 //!
-//! Recording costs one or two atomic operations. See also  `log_store::metrics`.
+//! Recording costs one or two atomic operations. See also `log_store::metrics`.
 
 use std::fmt;
 use std::time::Duration;

@@ -363,9 +363,7 @@ impl RaftNode {
     pub fn id(&self) -> NodeId {
         self.0.node.peers.me
     }
-}
 
-impl RaftNode {
     /// Whether an entry after `applied` in this node's log enables authentication. It may or may not be committed.
     pub(crate) fn enables_auth_after(&self, applied: Option<LogPosition>) -> bool {
         self.0.node.log.enables_auth_after(applied.map(|position| position.index))
@@ -384,9 +382,7 @@ impl RaftNode {
     pub(crate) async fn sync_log(&self) -> Result<(), LogError> {
         self.0.node.log.sync().await
     }
-}
 
-impl RaftNode {
     /// Proposes one command, and waits for its outcome until `deadline`. A follower forwards it in one hop. If the
     /// leader or the connection fails meanwhile, a command with an idempotency key is sent once more.
     ///

@@ -28,6 +28,10 @@ const WARM_INTERVAL: Duration = Duration::from_secs(20);
 /// A healthy leader responds to the held call this many times per `Timers::failover_silence`.
 const RESPONSES_PER_SILENCE: u32 = 3;
 
+/// The pause between two rounds of connection checks. Each can cost a TLS handshake, and open connections serve
+/// meanwhile.
+const CHECK_PAUSE: Duration = Duration::from_secs(5);
+
 /// Runs the loops of the current members, and the watch that decides from their results.
 pub(in crate::raft) async fn run(node: Arc<RaftContext>) {
     let watch = HealthWatch::new(&node);
@@ -294,9 +298,6 @@ impl<'a> PeerLoop<'a> {
     }
 }
 
-/// The pause between two rounds. Each check can cost a TLS handshake, and open connections serve meanwhile.
-const PAUSE: Duration = Duration::from_secs(5);
-
 /// Keeps the connection checks of all members in rounds, and records the results of a round at once.
 ///
 /// Otherwise a fault of this node or of DNS could look like one of the leader.
@@ -315,7 +316,7 @@ struct Round {
 
 impl CheckRounds {
     pub(super) fn new(contacts: Contacts) -> Self {
-        let round = Round { due: clock::now() + PAUSE, members: BTreeSet::new(), results: BTreeMap::new() };
+        let round = Round { due: clock::now() + CHECK_PAUSE, members: BTreeSet::new(), results: BTreeMap::new() };
         Self { contacts, round: latest_value::Sender::new(round) }
     }
 
@@ -345,7 +346,7 @@ impl CheckRounds {
                 for (id, has_failed) in std::mem::take(&mut round.results) {
                     self.contacts.note_connection_check(id, has_failed);
                 }
-                round.due = clock::now() + PAUSE;
+                round.due = clock::now() + CHECK_PAUSE;
             }
             is_complete
         });
@@ -372,6 +373,6 @@ mod tests {
         rounds.set_members([ids[0], ids[1]].into());
         assert_eq!(checks.now_or_never(), Some(((), ())));
         assert_eq!(ids.map(|id| contacts.blocks_connections(id)), [true, true, false]);
-        assert_eq!(rounds.due(), clock::now() + PAUSE);
+        assert_eq!(rounds.due(), clock::now() + CHECK_PAUSE);
     }
 }

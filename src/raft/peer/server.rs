@@ -47,6 +47,9 @@ const CALL_TIMEOUT_MAX: Duration = Duration::from_mins(2);
 /// The most bytes of outcomes in the response to a forwarded round: a frame, less its overhead.
 const OUTCOMES_BYTES_MAX: usize = FRAME_BYTES_MAX - 1024;
 
+/// How long entries wait for the first measurement of the disk.
+const MEASUREMENT_WAIT_MAX: Duration = Duration::from_secs(1);
+
 /// The peer RPC handler of one node.
 pub(in crate::raft) struct PeerServer {
     pub(in crate::raft) node: Arc<RaftContext>,
@@ -140,7 +143,7 @@ impl PeerServer {
     }
 
     /// The transport learns a member's release when it connects. A candidate may have started just now, so it is checked
-    /// first. That is needless once the raise is in this log, because no outdated member has that entry.
+    /// first. That is needless once the raise is applied here, because no outdated member has that entry.
     async fn refuse_outdated(&self, from: NodeId, is_candidate: bool) -> io::Result<()> {
         let RaftContext { peers, state, timers, .. } = &*self.node;
         let Some(address) = peers.book.address(from) else { return Ok(()) };
@@ -312,19 +315,7 @@ impl PeerServer {
             }
         })
     }
-}
 
-/// How long entries wait for the first measurement of the disk.
-const WAIT_MAX: Duration = Duration::from_secs(1);
-
-fn logged_bytes(entry: &Entry) -> u64 {
-    match &entry.payload {
-        EntryPayload::Normal(batch) => batch.as_bytes().len() as u64,
-        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
-    }
-}
-
-impl PeerServer {
     /// Rejects the leader's entries if they may not fit on this member's disk. It then lags, which is better than
     /// exiting, and the leader sends them again.
     ///
@@ -336,7 +327,7 @@ impl PeerServer {
             return Ok(());
         }
         if !disk.first_measurement.is_cancelled() {
-            let _ = Box::pin(tokio::time::timeout(WAIT_MAX, disk.first_measurement.cancelled())).await;
+            let _ = Box::pin(tokio::time::timeout(MEASUREMENT_WAIT_MAX, disk.first_measurement.cancelled())).await;
         }
         let added = self.node.log.metrics().appended_bytes.get() + self.node.state.copied_bytes();
         let bytes = append.entries.iter().map(logged_bytes).sum();
@@ -348,5 +339,12 @@ impl PeerServer {
         };
         let data_dir = || data_dir_of(self.node.state.snapshots.dir());
         self.node.disk_rejections.note_check(check.and_then(|()| disk.check_entries_now(data_dir, bytes)))
+    }
+}
+
+fn logged_bytes(entry: &Entry) -> u64 {
+    match &entry.payload {
+        EntryPayload::Normal(batch) => batch.as_bytes().len() as u64,
+        EntryPayload::Blank | EntryPayload::Membership(_) => 0,
     }
 }

@@ -84,9 +84,7 @@ impl RaftNode {
     pub(crate) fn leader_unresponsive(&self, leader: NodeId) -> BoxFuture<'_, ()> {
         Box::pin(forwards::leader_unresponsive(&self.0.node, leader))
     }
-}
 
-impl RaftNode {
     fn findings(&self) -> &Findings {
         &self.0.node.leadership.findings
     }
@@ -133,9 +131,7 @@ impl RaftNode {
             !self.findings().forbids(Action::Follow) && (leads || matches() > before)
         }
     }
-}
 
-impl RaftNode {
     /// Records that a member responds at `peer_addr`. That overrides its address in the membership, until the latter
     /// changes.
     pub fn found_at(&self, id: NodeId, peer_addr: &str) {

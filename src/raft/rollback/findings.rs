@@ -6,7 +6,7 @@
 //!
 //! - `log/fork.json` holds the [`Fork`]. It is removed when the fork ends. If it is unreadable, the node does not start.
 //! - `snapshots/lost.witness` holds the lost floor, because the leader's next write to the witness erases that evidence.
-//! Only the operator removes it.
+//!   Only the operator removes it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -197,27 +197,7 @@ impl Findings {
             set.lost_entries.insert(lost.id, LostEntries { since, ..lost });
         });
     }
-}
 
-fn read<T: DeserializeOwned>(file: &data_files::Entry, data_dir: &Path) -> io::Result<Option<T>> {
-    match fs::read(file.at(data_dir)) {
-        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
-/// Replaces the file durably. `None` removes it.
-fn write(file: &data_files::Entry, data_dir: &Path, finding: Option<impl Serialize>) -> io::Result<()> {
-    let path = file.at(data_dir);
-    let dir = path.parent().unwrap_or(data_dir);
-    match finding {
-        Some(finding) => host::replace_file(dir, file.name, &serde_json::to_vec(&finding)?),
-        None => fs::remove_file(&path).and_then(|()| fs::File::open(dir)?.sync_all()),
-    }
-}
-
-impl Findings {
     /// The findings that earlier runs have saved in this data directory.
     pub(in crate::raft) fn open(data_dir: &Path) -> io::Result<Self> {
         let findings = Self::new(data_dir.to_owned());
@@ -266,6 +246,24 @@ impl Findings {
             let file = WITNESS_LOST.name;
             tracing::error!(file, %error, "can't record the missing entry; its alarm ends at the next restart");
         }
+    }
+}
+
+fn read<T: DeserializeOwned>(file: &data_files::Entry, data_dir: &Path) -> io::Result<Option<T>> {
+    match fs::read(file.at(data_dir)) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Replaces the file durably. `None` removes it.
+fn write(file: &data_files::Entry, data_dir: &Path, finding: Option<impl Serialize>) -> io::Result<()> {
+    let path = file.at(data_dir);
+    let dir = path.parent().unwrap_or(data_dir);
+    match finding {
+        Some(finding) => host::replace_file(dir, file.name, &serde_json::to_vec(&finding)?),
+        None => fs::remove_file(&path).and_then(|()| fs::File::open(dir)?.sync_all()),
     }
 }
 

@@ -49,6 +49,15 @@ use crate::{clock, host};
 pub use self::access::AppliedTo;
 pub(in crate::raft) use self::access::StateAccess;
 
+/// The entries that a replay applies together.
+const REPLAY_ENTRIES: usize = 64;
+
+/// With rows of this size, most keys of a replay need a page from the disk. [`READ_AHEAD_ENTRIES`] then load theirs in
+/// parallel.
+const READ_AHEAD_ROW_BYTES_MIN: u64 = if cfg!(test) { 64 * 1024 } else { 128 * 1024 * 1024 };
+
+const READ_AHEAD_ENTRIES: usize = 8;
+
 /// The handle of openraft's tasks.
 pub(in crate::raft) type Raft = openraft::Raft<TypeConfig, StateStore>;
 
@@ -316,6 +325,77 @@ impl StateStore {
         let mut builder = self.get_snapshot_builder().await;
         Ok(Some(builder.build_snapshot().await?.snapshot))
     }
+
+    /// Returns `None` if the state is broken, or this entry has found it corrupt.
+    ///
+    /// Keeps a member voting whose state store is too corrupt to apply entries or to write checkpoints.
+    ///
+    /// The replica is then out of service, and only the applied position advances. The refill (`node::verify`) replays
+    /// the skipped entries from the log into the new state. They can't be purged before, because a broken state takes
+    /// no snapshot.
+    async fn apply_unless_broken(&mut self, entry: &Entry, spent: &mut usize) -> io::Result<Option<ApplyReply>> {
+        if self.integrity.is_broken() {
+            return Ok(None);
+        }
+        self.apply_entry(entry, spent).await.map(Some).or_else(|error| {
+            let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+            if cause.is_some_and(|cause| self.generation.report_failure(cause)) { Ok(None) } else { Err(error) }
+        })
+    }
+
+    /// Passes over an entry. Its writers get no outcomes, which they report as unknown.
+    fn skip(&mut self, entry: &Entry, responder: Option<ApplyResponder<TypeConfig>>) {
+        if let EntryPayload::Membership(membership) = &entry.payload {
+            self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
+        }
+        self.has_skipped = true;
+        self.publisher.applied.send_modify(|applied| applied.position = Some(entry.log_id.into()));
+        responder.into_iter().for_each(|responder| responder.send(ApplyReply::default()));
+    }
+
+    /// Waits for the next checkpoint, or until there will be none.
+    async fn wait_for_checkpoint(&self) -> io::Result<()> {
+        tokio::select! {
+            biased;
+            () = self.checkpoint.wait_for_checkpoint() => {}
+            () = self.integrity.wait_for(Condition::is_broken) => {}
+        }
+        self.fatal.check()
+    }
+
+    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
+    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
+    /// meanwhile.
+    pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
+        if self.postponed.is_some() {
+            return Ok(false);
+        }
+        let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
+        let from = next(self.publisher.applied.borrow().position);
+        let to = next(log.committed());
+        let reader = self.reader.load_full();
+        let started = clock::now();
+        let is_large = reader.row_bytes().is_ok_and(|bytes| bytes >= READ_AHEAD_ROW_BYTES_MIN);
+        for first in (from..to).step_by(REPLAY_ENTRIES) {
+            // If the log has a gap, leave it to openraft to report.
+            if first != next(self.publisher.applied.borrow().position) || first < next(log.purged()) {
+                break;
+            }
+            let entries = log.entries_stream(first..to.min(first + REPLAY_ENTRIES as u64)).await;
+            let reader = is_large.then(|| Arc::clone(&reader));
+            let entries = entries.map_ok(move |entry| read_ahead(reader.clone(), entry));
+            let entries = pin!(entries.try_buffered(READ_AHEAD_ENTRIES).map_ok(|entry| (entry, None)));
+            if !self.apply_all(entries, true).await.inspect_err(|error| self.fail(error))? {
+                return Ok(false);
+            }
+        }
+        tracing::debug!(
+            entries = to.saturating_sub(from),
+            seconds = started.elapsed().as_secs_f64(),
+            "replayed the log"
+        );
+        Ok(true)
+    }
 }
 
 fn respond(replies: Vec<(ApplyResponder<TypeConfig>, ApplyReply)>, deliveries: Vec<Delivery>) {
@@ -402,89 +482,6 @@ fn spawn_checkpoint_thread(
     let generation = Arc::clone(generation);
     let disk = CheckpointDisk { folder: generation.path.clone(), gauge: snapshots.disk.clone() };
     CheckpointThread::spawn(machine.checkpointer(), disk, metrics, fatal, move |error| generation.report_failure(error))
-}
-
-impl StateStore {
-    /// Returns `None` if the state is broken, or this entry has found it corrupt.
-    ///
-    /// Keeps a member voting whose state store is too corrupt to apply entries or to write checkpoints.
-    ///
-    /// The replica is then out of service, and only the applied position advances. The refill (`node::verify`) replays
-    /// the skipped entries from the log into the new state. They can't be purged before, because a broken state takes
-    /// no snapshot.
-    async fn apply_unless_broken(&mut self, entry: &Entry, spent: &mut usize) -> io::Result<Option<ApplyReply>> {
-        if self.integrity.is_broken() {
-            return Ok(None);
-        }
-        self.apply_entry(entry, spent).await.map(Some).or_else(|error| {
-            let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
-            if cause.is_some_and(|cause| self.generation.report_failure(cause)) { Ok(None) } else { Err(error) }
-        })
-    }
-
-    /// Passes over an entry. Its writers get no outcomes, which they report as unknown.
-    fn skip(&mut self, entry: &Entry, responder: Option<ApplyResponder<TypeConfig>>) {
-        if let EntryPayload::Membership(membership) = &entry.payload {
-            self.membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-        }
-        self.has_skipped = true;
-        self.publisher.applied.send_modify(|applied| applied.position = Some(entry.log_id.into()));
-        responder.into_iter().for_each(|responder| responder.send(ApplyReply::default()));
-    }
-
-    /// Waits for the next checkpoint, or until there will be none.
-    async fn wait_for_checkpoint(&self) -> io::Result<()> {
-        tokio::select! {
-            biased;
-            () = self.checkpoint.wait_for_checkpoint() => {}
-            () = self.integrity.wait_for(Condition::is_broken) => {}
-        }
-        self.fatal.check()
-    }
-}
-
-/// The entries that a replay applies together.
-const REPLAY_ENTRIES: usize = 64;
-
-/// With rows of this size, most keys of a replay need a page from the disk. [`READ_AHEAD_ENTRIES`] then load theirs in
-/// parallel.
-const READ_AHEAD_ROW_BYTES_MIN: u64 = if cfg!(test) { 64 * 1024 } else { 128 * 1024 * 1024 };
-const READ_AHEAD_ENTRIES: usize = 8;
-
-impl StateStore {
-    /// Applies the committed log at startup. Returns `false` if it stopped early, because disk space is lacking or a
-    /// value is corrupt. openraft's own replay would wait, and the member could neither vote nor reach the others
-    /// meanwhile.
-    pub(in crate::raft) async fn replay(&mut self, log: &mut LogStore) -> io::Result<bool> {
-        if self.postponed.is_some() {
-            return Ok(false);
-        }
-        let next = |position: Option<LogPosition>| position.map_or(0, |position| position.index.next().get());
-        let from = next(self.publisher.applied.borrow().position);
-        let to = next(log.committed());
-        let reader = self.reader.load_full();
-        let started = clock::now();
-        let is_large = reader.row_bytes().is_ok_and(|bytes| bytes >= READ_AHEAD_ROW_BYTES_MIN);
-        for first in (from..to).step_by(REPLAY_ENTRIES) {
-            // If the log has a gap, leave it to openraft to report.
-            if first != next(self.publisher.applied.borrow().position) || first < next(log.purged()) {
-                break;
-            }
-            let entries = log.entries_stream(first..to.min(first + REPLAY_ENTRIES as u64)).await;
-            let reader = is_large.then(|| Arc::clone(&reader));
-            let entries = entries.map_ok(move |entry| read_ahead(reader.clone(), entry));
-            let entries = pin!(entries.try_buffered(READ_AHEAD_ENTRIES).map_ok(|entry| (entry, None)));
-            if !self.apply_all(entries, true).await.inspect_err(|error| self.fail(error))? {
-                return Ok(false);
-            }
-        }
-        tracing::debug!(
-            entries = to.saturating_sub(from),
-            seconds = started.elapsed().as_secs_f64(),
-            "replayed the log"
-        );
-        Ok(true)
-    }
 }
 
 /// Returns an entry once `reader`, if there is one, has cached what applying it looks up.

@@ -1,7 +1,7 @@
 //! Transfers a snapshot file to a member that needs purged entries: announce, send in checksummed parts, verify,
 //! install.
 //!
-//! - Several parts are in flight on one connection . The member handles them in order.
+//! - Several parts are in flight on one connection. The member handles them in order.
 //! - An interrupted transfer resumes after the last byte received, and so loses only what was in flight.
 //! - A transfer keeps its file when newer snapshots appear, as long as the log continues that file.
 //! - A shared snapshot is sent in its self-contained form, which is produced while it is sent.

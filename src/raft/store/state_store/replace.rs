@@ -23,6 +23,9 @@ use crate::replica::snapshot_store::SnapshotHandle;
 use crate::replica::space::gate::retry_pause;
 use crate::state::StateConfig;
 
+/// The shortest pause after a load that did not fit.
+const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
+
 impl StateStore {
     pub(super) async fn install(&mut self, snapshot: SnapshotHandle) -> io::Result<()> {
         let loader = self.loader.clone();
@@ -71,12 +74,7 @@ impl StateStore {
         self.generation = generation;
         Ok(())
     }
-}
 
-/// The shortest pause after a load that did not fit.
-const RETRY_PAUSE_MIN: Duration = Duration::from_secs(1);
-
-impl StateStore {
     /// Does nothing unless the state is a placeholder.
     pub(super) fn postpone_load(mut self) -> io::Result<Self> {
         if self.generation.is_placeholder() {

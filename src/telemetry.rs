@@ -34,6 +34,9 @@ const LATENCY_BUCKETS: [f64; 17] = [
     10.0,
 ];
 
+/// The name and the value of the only label of a series.
+pub(crate) type OneLabel = [(&'static str, &'static str); 1];
+
 /// The bucket bounds of the HTTP and gRPC request histograms, in seconds.
 pub(crate) const REQUEST_BUCKETS: [f64; 16] =
     [0.0001, 0.000_25, 0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.25, 0.5, 1.0, 5.0, 60.0];

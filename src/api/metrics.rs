@@ -14,7 +14,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
 use crate::service::{Admission, ClientMemory};
-use crate::telemetry::REQUEST_BUCKETS;
+use crate::telemetry::{OneLabel, REQUEST_BUCKETS};
 
 /// The values of the `method` label. Any other method is counted as `other`.
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "HEAD", "other"];
@@ -28,21 +28,6 @@ struct RequestLabels {
     route: &'static str,
     method: &'static str,
     status: u16,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RouteLabels {
-    route: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct KindLabels {
-    kind: &'static str,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RejectedLabels {
-    reason: &'static str,
 }
 
 /// The metrics of the HTTP front end.
@@ -77,25 +62,24 @@ impl ApiMetrics {
         let registry = registry.sub_registry_with_prefix("http");
         let requests = Family::default();
         registry.register("requests", "completed requests, by route, method and status", requests.clone());
-        let durations: Family<RouteLabels, Histogram> =
-            Family::new_with_constructor(|| Histogram::new(REQUEST_BUCKETS));
+        let durations: Family<OneLabel, Histogram> = Family::new_with_constructor(|| Histogram::new(REQUEST_BUCKETS));
         registry.register(
             "request_duration_seconds",
             "time from receiving the request headers to the response",
             durations.clone(),
         );
-        let rejected: Family<RejectedLabels, Counter> = Family::default();
+        let rejected: Family<OneLabel, Counter> = Family::default();
         registry.register("connections_rejected", "connections closed by a limit, by reason", rejected.clone());
-        let bytes: Family<KindLabels, Gauge> = Family::default();
+        let bytes: Family<OneLabel, Gauge> = Family::default();
         registry.register("in_flight_bytes", "bytes of requests and responses in memory, by kind", bytes.clone());
-        let of_kind = |kind| bytes.get_or_create_owned(&KindLabels { kind });
+        let of_kind = |kind| bytes.get_or_create_owned(&[("kind", kind)]);
         let mut gauge = |name: &str, help: &str| {
             let gauge = Gauge::default();
             registry.register(name, help, gauge.clone());
             gauge
         };
-        let reason = |reason| rejected.get_or_create_owned(&RejectedLabels { reason });
-        let labels = |index: usize| RouteLabels { route: label(routes, index) };
+        let reason = |reason| rejected.get_or_create_owned(&[("reason", reason)]);
+        let labels = |index: usize| [("route", label(routes, index))];
         Self {
             routes,
             requests,

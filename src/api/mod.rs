@@ -27,8 +27,7 @@ pub(crate) use monitoring::probes::ProbeFrontEnd;
 #[cfg(test)]
 pub(crate) use request::body::read as read_body;
 pub(crate) use request::credentials::CertificateUser;
-pub(crate) use request::guard::OverTls;
-pub(crate) use request::guard::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, PARSER_FACTOR};
+pub(crate) use request::guard::{HEAD_BYTES_HARD_MAX, HEADERS_MAX, OverTls, PARSER_FACTOR};
 pub(crate) use response::date::add_date;
 pub(crate) use response::raw_response::{replace_bare_response, too_many_connections};
 pub use routes::openapi_json;

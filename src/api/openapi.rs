@@ -3,14 +3,12 @@
 //! This file adds what all operations share: authentication, error responses and response headers. It also names the
 //! enums, values and variants that a generator would otherwise number.
 
-use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use http::header;
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 
-use super::request::call::{Call, JSON};
+use super::request::call::{Call, JSON, typed};
 use super::response::problem::Failure;
 use crate::wire;
 
@@ -78,9 +76,7 @@ fn remove_null_type(schema: &mut serde_json::Value) {
 ))]
 pub(super) fn get_openapi(call: &Call, document: fn() -> Bytes) -> Result<Response, Failure> {
     call.query(&[])?;
-    let mut response = Response::new(Body::from(document()));
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
-    Ok(response)
+    Ok(typed(JSON, document()))
 }
 
 /// The schema's name, the parameter's name, the prefix of the paths that take it, and its values.

@@ -10,7 +10,7 @@ pub(super) use http::StatusCode;
 pub(super) use self::described::*;
 pub(super) use super::context::Api;
 pub(super) use super::request::body;
-pub(super) use super::request::call::{Call, json};
+pub(super) use super::request::call::{Call, json, typed};
 pub(super) use super::request::query::Query;
 pub(super) use super::response::counted::{counted_json, encode, scanned_json};
 pub(super) use super::response::problem::{Failure, HttpError};

@@ -171,8 +171,7 @@ impl Dispatcher {
             true => LeaderWait::new(now, deadline, method.kind == RequestKind::Data && !method.is_read()),
             false => LeaderWait::none(now),
         };
-        let reader =
-            MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body, service.config.body_timeout);
+        let reader = MessageReader::new(Arc::clone(service), method, protocol, is_gzip, body);
         Ok((head, CallOptions { protocol, trust, deadline, requires_leader, leader_wait }, reader))
     }
 

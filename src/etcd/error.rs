@@ -128,7 +128,6 @@ fn of_service(error: &ServiceError) -> Error {
         ServiceError::Jwt(_) => Error::INVALID_TOKEN,
         ServiceError::Transfer(error) => of_transfer(error),
         ServiceError::Member(error) => of_member(error),
-
         ServiceError::Denied(denial) => of_denial(denial),
         ServiceError::Write(error) => of_write(error),
         ServiceError::Read(error) => of_read(error),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use futures::{FutureExt, future};
 
+pub(super) use self::response::key_value;
 use super::call::Call;
 use super::error::Error;
 use super::methods::{Handler, Method};

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::VERSION;
 use super::methods::Handler;
-use super::table;
+use super::{VERSION, table};
 use crate::node::Role;
 use crate::service::Service;
 

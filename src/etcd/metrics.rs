@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::methods::Method;
 use super::table;
-use crate::telemetry::REQUEST_BUCKETS;
+use crate::telemetry::{OneLabel, REQUEST_BUCKETS};
 
 /// The names of the status codes by number, as in etcd's metrics.
 const CODES: [&str; 17] = [
@@ -46,11 +46,6 @@ struct RequestLabels {
     code: &'static str,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct MethodLabels {
-    method: &'static str,
-}
-
 /// The series of one method. Each is created when it is first used.
 #[derive(Default)]
 struct MethodSeries {
@@ -61,9 +56,9 @@ struct MethodSeries {
 
 /// The metrics of etcd's API.
 pub(crate) struct Metrics {
-    started: Family<MethodLabels, Counter>,
+    started: Family<OneLabel, Counter>,
     requests: Family<RequestLabels, Counter>,
-    durations: Family<MethodLabels, Histogram>,
+    durations: Family<OneLabel, Histogram>,
     /// By the index of the method, and one more for unknown methods.
     series: Vec<MethodSeries>,
     pub(super) streams: Gauge,
@@ -95,13 +90,13 @@ impl Metrics {
         for method in ["etcdserverpb.KV/Put", "etcdserverpb.KV/DeleteRange", "etcdserverpb.KV/Txn"] {
             let code = code_name(Code::Unavailable);
             drop(metrics.requests.get_or_create_owned(&RequestLabels { method, code }));
-            drop(metrics.durations.get_or_create_owned(&MethodLabels { method }));
-            drop(metrics.started.get_or_create_owned(&MethodLabels { method }));
+            drop(metrics.durations.get_or_create_owned(&[("method", method)]));
+            drop(metrics.started.get_or_create_owned(&[("method", method)]));
         }
         // etcd's dashboard subtracts the completed streams from the started ones, so it needs both series.
         for method in ["etcdserverpb.Watch/Watch", "etcdserverpb.Lease/LeaseKeepAlive"] {
             drop(metrics.requests.get_or_create_owned(&RequestLabels { method, code: code_name(Code::Ok) }));
-            drop(metrics.started.get_or_create_owned(&MethodLabels { method }));
+            drop(metrics.started.get_or_create_owned(&[("method", method)]));
         }
         metrics
     }
@@ -113,7 +108,7 @@ impl Metrics {
     /// Counts a call that has begun. [`Self::count`] must follow.
     pub(super) fn count_start(&self, method: Option<&Method>) {
         let (series, method) = self.series(method);
-        series.started.get_or_init(|| self.started.get_or_create_owned(&MethodLabels { method })).inc();
+        series.started.get_or_init(|| self.started.get_or_create_owned(&[("method", method)])).inc();
     }
 
     pub(super) fn count_received(&self, bytes: usize) {
@@ -130,7 +125,7 @@ impl Metrics {
         let labels = || RequestLabels { method, code: code_name(code) };
         series.requests[code as usize].get_or_init(|| self.requests.get_or_create_owned(&labels())).inc();
         if let Some(took) = took {
-            let duration = series.duration.get_or_init(|| self.durations.get_or_create_owned(&MethodLabels { method }));
+            let duration = series.duration.get_or_init(|| self.durations.get_or_create_owned(&[("method", method)]));
             duration.observe(took.as_secs_f64());
         }
     }

@@ -51,7 +51,6 @@ pub(super) struct MessageReader {
     body: Body,
     /// The rest of the last frame of the body.
     unread: Bytes,
-    timeout: Duration,
     /// The memory reservation for the last message that was read.
     permit: Option<Permit>,
     /// Whether the method needs no credentials.
@@ -71,15 +70,7 @@ struct PartialMessage {
 }
 
 impl MessageReader {
-    /// `timeout` is how long a message may take to arrive.
-    pub(super) fn new(
-        service: Arc<Service>,
-        method: &Method,
-        protocol: Protocol,
-        is_gzip: bool,
-        body: Body,
-        timeout: Duration,
-    ) -> Self {
+    pub(super) fn new(service: Arc<Service>, method: &Method, protocol: Protocol, is_gzip: bool, body: Body) -> Self {
         let bytes_max = message_bytes_max(&service, method.path);
         let is_open_to_all = matches!(method.kind, RequestKind::Probe | RequestKind::SignIn);
         Self {
@@ -89,7 +80,6 @@ impl MessageReader {
             bytes_max,
             body,
             unread: Bytes::new(),
-            timeout,
             permit: None,
             is_open_to_all,
             ahead: None,
@@ -107,7 +97,7 @@ impl MessageReader {
         if let Some(message) = self.ahead.take() {
             return Ok(message);
         }
-        let deadline = Some(clock::now() + self.timeout);
+        let deadline = Some(clock::now() + self.service.config.body_timeout);
         let message = self.read(deadline).await?;
         let permit = self.permit.take();
         let is_single = self.read(deadline).await?.is_none();
@@ -143,7 +133,7 @@ impl MessageReader {
             }
             let has_begun = partial.prefix_len > 0 || !partial.bytes.is_empty();
             if has_begun {
-                deadline.get_or_insert_with(|| clock::now() + self.timeout);
+                deadline.get_or_insert_with(|| clock::now() + self.service.config.body_timeout);
             }
             let frame = match (futures::poll!(self.body.frame()), deadline) {
                 (std::task::Poll::Ready(frame), _) => frame,

@@ -13,8 +13,7 @@ use bytes::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 
 use super::ApiConfig;
-use super::overload::Limiter;
-use super::overload::queue_deadline;
+use super::overload::{Limiter, queue_deadline};
 pub(super) use super::overload::{OverloadReason, Permit};
 use super::response_memory::{ResponseBudget, ResponseMemory, ResponseReservation, Share, is_counted};
 use super::write_limit::WriteLimiter;

@@ -180,24 +180,19 @@ impl MemberService {
     }
 }
 
-/// The operations on a node that may wait for a bootstrap.
-pub(crate) struct BootstrapService {
-    pub(super) context: Arc<Context>,
-}
-
-impl BootstrapService {
+impl MemberService {
     /// It reveals no more than the status of a node that is starting.
-    pub(crate) fn status(&self) -> BootstrapStatus {
+    pub(crate) fn bootstrap_status(&self) -> BootstrapStatus {
         self.context.node.bootstrap_status()
     }
 
-    pub(crate) async fn request(&self, request: Request<NewBootstrap>) -> Result<BootstrapStatus, ServiceError> {
+    pub(crate) async fn bootstrap(&self, request: Request<NewBootstrap>) -> Result<BootstrapStatus, ServiceError> {
         let Request { caller, deadline, operation } = request;
         // Any other node refuses the request, and never begins to wait later.
-        if self.status().is_waiting {
+        if self.bootstrap_status().is_waiting {
             self.context.check_may_bootstrap(&caller)?;
         }
         Box::pin(self.context.node.request_bootstrap(operation, deadline)).await?;
-        Ok(self.status())
+        Ok(self.bootstrap_status())
     }
 }

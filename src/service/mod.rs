@@ -96,7 +96,7 @@ use self::keys::KeyService;
 use self::leases::LeaseService;
 use self::locks::LockService;
 use self::maintenance::MaintenanceService;
-use self::members::{BootstrapService, MemberService};
+use self::members::MemberService;
 use self::monitoring::MonitoringService;
 use self::overload::RequestMetrics;
 use self::quotas::QuotaService;
@@ -146,7 +146,6 @@ pub(crate) struct Service {
     pub(crate) locks: LockService,
     pub(crate) users: UserService,
     pub(crate) monitoring: Arc<MonitoringService>,
-    pub(crate) bootstrap: BootstrapService,
     pub(crate) members: MemberService,
     pub(crate) maintenance: MaintenanceService,
     pub(crate) quotas: QuotaService,
@@ -178,7 +177,6 @@ impl Service {
             leases: LeaseService { context: context.clone(), keys: keys.clone() },
             locks: LockService { context: context.clone(), keys: keys.clone(), watches: watches.clone() },
             users: UserService::new(context.clone(), authenticator),
-            bootstrap: BootstrapService { context: context.clone() },
             members: MemberService { context: context.clone(), monitoring: monitoring.clone() },
             maintenance: MaintenanceService { context: context.clone() },
             quotas: QuotaService { context: context.clone() },

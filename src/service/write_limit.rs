@@ -20,8 +20,7 @@ use tokio::sync::{Mutex, Notify};
 use tokio::time::{timeout, timeout_at};
 
 use super::ApiConfig;
-use super::overload::OverloadReason;
-use super::overload::queue_deadline;
+use super::overload::{OverloadReason, queue_deadline};
 use crate::clock::{self, Instant};
 use crate::net::Limiter;
 

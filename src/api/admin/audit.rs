@@ -1,7 +1,7 @@
 //! Handlers for `/v1/audit`: the audit log of this node, and a search in the logs of all members.
 
 use futures::stream;
-use http::header::{self, HeaderValue};
+use http::HeaderValue;
 
 use crate::api::prelude::*;
 use crate::api::request::cursor;
@@ -28,9 +28,7 @@ pub(in crate::api) async fn get_audit(api: &Api, call: &Call) -> Result<Response
     let after = call.query(&["after"])?.number("after", 0..=JSON_INTEGER_MAX)?.unwrap_or_default();
     let reader = api.service().audit.read_audit_log(call.request(api, after)?).await?;
     let pages = stream::try_unfold(reader, |reader| reader.next_page());
-    let mut response = Response::new(Body::from_stream(pages));
-    response.headers_mut().insert(header::CONTENT_TYPE, LINES);
-    Ok(response)
+    Ok(typed(LINES, Body::from_stream(pages)))
 }
 
 const CURSOR_MAGIC: [u8; 4] = *b"qaud";
@@ -46,7 +44,7 @@ fn parse(query: &Query<'_>) -> Result<AuditSearch, Invalid> {
         user: query.text("user")?.map(str::to_owned),
         key: query.bytes("key").map(<[u8]>::to_vec),
         request: query.text("request")?.map(str::to_owned),
-        refused: query.flag("refused")?.unwrap_or(false),
+        refused: query.flag("refused")?,
         since_ms: query.time("since_unix_ms", TIME_MS_MAX)?,
         until_ms: query.time("until_unix_ms", TIME_MS_MAX)?,
     };

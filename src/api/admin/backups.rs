@@ -82,7 +82,7 @@ pub(in crate::api) async fn get_windows(api: &Api, call: &Call) -> Result<Respon
 pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
     let example = "{\"name\": \"main\", \"url\": \"s3://bucket/prefix\"}";
-    let block = members::read(api, call, body, example).await?;
+    let block = body::read_object(api, call, body, members::BODY_BYTES_MAX, example).await?;
     change(api, call, BackupChange::Add(block), options, StatusCode::CREATED).await
 }
 
@@ -107,7 +107,7 @@ pub(in crate::api) async fn post_backup(api: &Api, call: &mut Call, body: Body) 
 pub(in crate::api) async fn patch_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call, true)?;
     let name = name(call).to_owned();
-    let patch = members::read(api, call, body, "{\"full\": \"0 4 * * *\"}").await?;
+    let patch = body::read_object(api, call, body, members::BODY_BYTES_MAX, "{\"full\": \"0 4 * * *\"}").await?;
     change(api, call, BackupChange::Update(name, patch), options, StatusCode::OK).await
 }
 
@@ -138,10 +138,8 @@ fn name(call: &Call) -> &str {
 
 fn options(call: &Call, allows_dry_run: bool) -> Result<BackupChangeOptions, Invalid> {
     let known: &[&'static str] = if allows_dry_run { &["dry_run", "force"] } else { &["force"] };
-    let query = call.query(known)?;
-    call.reject_idempotency_key()?;
-    let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
-    Ok(BackupChangeOptions { dry_run: allows_dry_run && flag("dry_run")?, force: flag("force")? })
+    let query = call.plain_query(known)?;
+    Ok(BackupChangeOptions { dry_run: query.flag("dry_run")?, force: query.flag("force")? })
 }
 
 async fn change(
@@ -174,8 +172,7 @@ async fn change(
     (status = 413, description = "value_too_large"),
 ))]
 pub(in crate::api) async fn run_backup(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
     let deadline = call.deadline(api)?;
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let path = call.head.uri.path();

@@ -4,8 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
-
 use crate::api::prelude::*;
 use crate::node::{self, BootstrapStatus, Change, ChangeOptions, MEMBERS_MAX, NewBootstrap};
 use crate::types::limits::JSON_INTEGER_MAX;
@@ -16,7 +14,7 @@ use crate::wire::{
 };
 
 /// The largest body of a membership change.
-const BODY_BYTES_MAX: usize = 16 * 1024;
+pub(super) const BODY_BYTES_MAX: usize = 16 * 1024;
 
 const PATH_PREFIX: &str = "/v1/cluster/members/";
 
@@ -40,7 +38,7 @@ const PATH_PREFIX: &str = "/v1/cluster/members/";
 pub(in crate::api) async fn post_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call)?;
     let example = "{\"name\": \"n4\", \"peer_addr\": \"10.0.0.4:7481\"}";
-    let request: AddMemberRequest = read(api, call, body, example).await?;
+    let request: AddMemberRequest = body::read_object(api, call, body, BODY_BYTES_MAX, example).await?;
     change(api, call, &request.into_change()?, options, StatusCode::ACCEPTED).await
 }
 
@@ -58,9 +56,9 @@ pub(in crate::api) async fn post_member(api: &Api, call: &mut Call, body: Body) 
         another witness; membership_busy"),
 ))]
 pub(in crate::api) async fn post_witness(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
-    let request: AddWitnessRequest = read(api, call, body, "{\"url\": \"s3://bucket/prefix\"}").await?;
+    let dry_run = call.plain_query(&["dry_run"])?.flag("dry_run")?;
+    let request: AddWitnessRequest =
+        body::read_object(api, call, body, BODY_BYTES_MAX, "{\"url\": \"s3://bucket/prefix\"}").await?;
     change(api, call, &request.into_change(), ChangeOptions { dry_run, force: false }, StatusCode::OK).await
 }
 
@@ -80,7 +78,8 @@ pub(in crate::api) async fn post_witness(api: &Api, call: &mut Call, body: Body)
 pub(in crate::api) async fn patch_member(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let options = options(call)?;
     let id = id(call)?;
-    let request: UpdateMemberRequest = read(api, call, body, "{\"role\": \"learner\"}").await?;
+    let request: UpdateMemberRequest =
+        body::read_object(api, call, body, BODY_BYTES_MAX, "{\"role\": \"learner\"}").await?;
     change(api, call, &request.into_change(id)?, options, StatusCode::OK).await
 }
 
@@ -106,10 +105,8 @@ pub(in crate::api) async fn delete_member(api: &Api, call: &mut Call) -> Result<
 }
 
 fn options(call: &Call) -> Result<ChangeOptions, Invalid> {
-    let query = call.query(&["dry_run", "force"])?;
-    call.reject_idempotency_key()?;
-    let flag = |name| Ok::<_, Invalid>(query.flag(name)?.unwrap_or(false));
-    Ok(ChangeOptions { dry_run: flag("dry_run")?, force: flag("force")? })
+    let query = call.plain_query(&["dry_run", "force"])?;
+    Ok(ChangeOptions { dry_run: query.flag("dry_run")?, force: query.flag("force")? })
 }
 
 /// The member id in the request path.
@@ -121,18 +118,6 @@ fn id(call: &Call) -> Result<NodeId, Invalid> {
             "\"{text}\" is not a member id; it must be a whole number, as GET /v1/cluster lists them"
         ))
     })
-}
-
-/// Reads the JSON body of an admin request.
-pub(in crate::api) async fn read<T: DeserializeOwned>(
-    api: &Api,
-    call: &Call,
-    body: Body,
-    example: &str,
-) -> Result<T, Failure> {
-    call.deadline(api)?;
-    let buffered = body::read_audited(api, call, body, BODY_BYTES_MAX).await?;
-    Ok(body::object(&buffered.bytes, example)?)
 }
 
 async fn change(
@@ -156,7 +141,7 @@ const EXAMPLE: &str = "{\"members\": {\"n1\": \"10.0.0.1:7481\"}}";
 ))]
 pub(in crate::api) fn get_bootstrap(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    json(StatusCode::OK, &reply(api.service().bootstrap.status()))
+    json(StatusCode::OK, &reply(api.service().members.bootstrap_status()))
 }
 
 /// Bootstrap a new cluster
@@ -174,7 +159,7 @@ pub(in crate::api) fn get_bootstrap(api: &Api, call: &Call) -> Result<Response, 
 pub(in crate::api) async fn post_bootstrap(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
     let parsed: BootstrapRequest = body::read_json(api, call, body, EXAMPLE).await?;
     let request = call.request(api, checked(parsed)?)?;
-    json(StatusCode::ACCEPTED, &reply(api.service().bootstrap.request(request).await?))
+    json(StatusCode::ACCEPTED, &reply(api.service().members.bootstrap(request).await?))
 }
 
 fn checked(request: BootstrapRequest) -> Result<NewBootstrap, Invalid> {

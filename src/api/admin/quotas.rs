@@ -102,8 +102,7 @@ fn prefix(call: &Call) -> Result<Bytes, Invalid> {
 }
 
 async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Response, Failure> {
-    let force = call.query(&["force"])?.flag("force")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
+    let force = call.plain_query(&["force"])?.flag("force")?;
     let deadline = call.deadline(api)?;
     let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
     let SetQuotaRequest { limit_bytes } = body::object(&buffered.bytes, EXAMPLE)?;
@@ -114,7 +113,6 @@ async fn set(api: &Api, call: &Call, body: Body, prefix: Bytes) -> Result<Respon
 }
 
 async fn remove(api: &Api, call: &Call, prefix: Bytes) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
     json(StatusCode::OK, &QuotaInfo::from(api.service().quotas.remove(call.request(api, prefix)?).await?))
 }

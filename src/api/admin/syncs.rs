@@ -148,20 +148,19 @@ pub(in crate::api) async fn check_standby(api: &Api, call: &Call) -> Result<Resp
     (status = 409, description = "conflict: the name or a prefix is in use, or keys exist"),
 ))]
 pub(in crate::api) async fn put_sync(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    let query = call.query(&["overwrite", "paused", "dry_run", "copy_users"])?;
-    let overwrites = query.flag("overwrite")?.unwrap_or(false);
-    let is_paused = query.flag("paused")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
+    let query = call.plain_query(&["overwrite", "paused", "dry_run", "copy_users"])?;
+    let overwrites = query.flag("overwrite")?;
+    let is_paused = query.flag("paused")?;
     let deadline = call.deadline(api)?;
     let name: Name = name(call).parse().map_err(|error| Invalid::request(format!("the name of a sync: {error}")))?;
     let buffered = body::read_audited(api, call, body, DECLARATION_BYTES_MAX).await?;
     let declaration: SyncDeclaration = body::object(&buffered.bytes, EXAMPLE)?;
     let add = declaration.add(&name, is_paused, overwrites)?;
     let replace = overwrites.then(|| declaration.replace(&name)).transpose()?;
-    let copies_users = query.flag("copy_users")?.unwrap_or(false);
+    let copies_users = query.flag("copy_users")?;
     let operation = DeclareSync { name: name.to_string(), add, replace, copies_users };
     let request = Request { caller: call.caller.clone(), deadline, operation };
-    if query.flag("dry_run")?.unwrap_or(false) {
+    if query.flag("dry_run")? {
         api.service().syncs.check_sync(request).await?;
         return json(StatusCode::OK, &declaration.redacted());
     }
@@ -182,8 +181,7 @@ pub(in crate::api) async fn put_sync(api: &Api, call: &Call, body: Body) -> Resu
     (status = 409, description = "conflict: it is not paused"),
 ))]
 pub(in crate::api) async fn delete_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
-    let if_paused = call.query(&["if_paused"])?.flag("if_paused")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
+    let if_paused = call.plain_query(&["if_paused"])?.flag("if_paused")?;
     control(api, call, if if_paused { SyncAction::RemoveIfPaused } else { SyncAction::Promote }).await
 }
 
@@ -216,8 +214,7 @@ async fn control(api: &Api, call: &Call, action: SyncAction) -> Result<Response,
 ))]
 pub(in crate::api) async fn order_sync(api: &Api, call: &Call) -> Result<Response, Failure> {
     let order = call.head.uri.path().rsplit('/').next().unwrap_or_default();
-    call.query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?;
-    call.reject_idempotency_key()?;
+    call.plain_query(if order == "switch" { &["force"] } else { &[] })?.flag("force")?;
     let action = match order {
         "pause" => SyncAction::Pause,
         "resume" => SyncAction::Resume,

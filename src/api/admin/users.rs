@@ -157,8 +157,7 @@ pub(in crate::api) async fn list_users(api: &Api, call: &Call) -> Result<Respons
 ))]
 pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = user_name(call)?;
-    let name = name.as_str();
+    let name: &str = &user_name(call)?;
     json(StatusCode::OK, &user_info(name, &api.service().users.get(call.request(api, name)?).await?))
 }
 
@@ -175,8 +174,7 @@ pub(in crate::api) async fn get_user(api: &Api, call: &Call) -> Result<Response,
 ))]
 pub(in crate::api) async fn put_user(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
     let SetUserRequest { roles, password } = body::read_json(api, call, body, "{\"roles\": [\"reader\"]}").await?;
-    let name = user_name(call)?;
-    let name = name.as_str();
+    let name: &str = &user_name(call)?;
     let user = api.service().users.set_user(call.request(api, SetUser { name, roles, password })?).await?;
     json(StatusCode::OK, &user_info(name, &user))
 }
@@ -209,8 +207,7 @@ pub(in crate::api) async fn patch_user(api: &Api, call: &Call, body: Body) -> Re
 ))]
 pub(in crate::api) async fn delete_user(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    let name = user_name(call)?;
-    let name = name.as_str();
+    let name: &str = &user_name(call)?;
     json(StatusCode::OK, &user_info(name, &api.service().users.remove_user(call.request(api, name)?).await?))
 }
 
@@ -250,8 +247,7 @@ pub(in crate::api) async fn get_role(api: &Api, call: &Call) -> Result<Response,
     (status = 409, description = "conflict"),
 ))]
 pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
     let buffered = body::read_audited(api, call, body, ROLE_BYTES_MAX).await?;
     let rights: RoleRights =
         body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
@@ -275,8 +271,7 @@ pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Resu
         description = "conflict: the role lacks one of the permissions to revoke, or the role to create exists"),
 ))]
 pub(in crate::api) async fn patch_role(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
     let buffered = body::read_audited(api, call, body, 2 * ROLE_BYTES_MAX).await?;
     let RolePatch { grant, revoke, create } =
         body::object(&buffered.bytes, r#"{"grant": {"rights": [{"right": "read", "prefix": "config/"}]}}"#)?;
@@ -366,8 +361,7 @@ pub(in crate::api) async fn get_export_version(api: &Api, call: &Call) -> Result
     (status = 409, description = "conflict: authentication is disabled"),
 ))]
 pub(in crate::api) async fn export_users(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
     // The digests would only fill the audit log.
     let buffered = body::read(body, EXPORT_REQUEST_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let UserExportRequest { known } = body::object(&buffered.bytes, "{\"known\": []}")?;
@@ -419,12 +413,6 @@ impl From<&Grant> for RightInfo {
     }
 }
 
-impl From<RightInfo> for Grant {
-    fn from(info: RightInfo) -> Self {
-        Self { right: info.right.into(), prefix: info.prefix }
-    }
-}
-
 impl RoleDetails {
     pub(crate) fn new(name: &str, grants: &[ScopedGrant]) -> Self {
         let mut role = Self { name: name.to_owned(), rights: Vec::new(), ranges: Vec::new() };
@@ -452,7 +440,7 @@ impl RoleRights {
             };
             ScopedGrant { right: right.into(), scope }
         };
-        let on_prefixes = self.rights.into_iter().map(|info| ScopedGrant::from(&Grant::from(info)));
-        on_prefixes.chain(self.ranges.into_iter().map(on_range)).collect()
+        let on_prefix = |RightInfo { right, prefix }| ScopedGrant::from(&Grant { right: right.into(), prefix });
+        self.rights.into_iter().map(on_prefix).chain(self.ranges.into_iter().map(on_range)).collect()
     }
 }

@@ -39,8 +39,7 @@ pub(in crate::api) async fn get_verify(api: &Api, call: &mut Call) -> Result<Res
     (status = 413, description = "value_too_large"),
 ))]
 pub(in crate::api) async fn post_verify(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let is_throttled = call.query(&["throttled"])?.flag("throttled")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
+    let is_throttled = call.plain_query(&["throttled"])?.flag("throttled")?;
     body::read(body, BODY_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let speed = if is_throttled { ScrubSpeed::Throttled } else { ScrubSpeed::Full };
     let members = api.service().maintenance.verify_replicas(call.request(api, Some(speed))?).await?;

@@ -99,23 +99,6 @@ impl From<node::MemberStatus> for MemberInfo {
     }
 }
 
-impl From<node::ClusterStatus> for ClusterReply {
-    fn from(status: node::ClusterStatus) -> Self {
-        let members: Vec<MemberInfo> = status.members.into_iter().map(Into::into).collect();
-        Self {
-            cluster_id: status.cluster_id.get(),
-            term: status.term.get(),
-            leader: status.leader.map(|id| id.get()),
-            view: match status.source {
-                node::ViewSource::Leader => ViewSource::Leader,
-                node::ViewSource::Local => ViewSource::Local,
-            },
-            quorum: QuorumInfo::of(&members),
-            members,
-        }
-    }
-}
-
 impl From<&node::PeerLatency> for PeerInfo {
     fn from(neighbour: &node::PeerLatency) -> Self {
         Self { id: neighbour.id.get(), rtt_ms: neighbour.rtt.map(ms) }
@@ -158,7 +141,20 @@ impl AddWitnessRequest {
 
 impl ClusterOverview {
     pub(crate) fn new(status: ClusterStatus, witness: Option<WitnessStatus>) -> Self {
-        let mut cluster = ClusterReply::from(status);
+        let members: Vec<MemberInfo> = status.members.into_iter().map(Into::into).collect();
+        let mut cluster = Self {
+            cluster_id: status.cluster_id.get(),
+            term: status.term.get(),
+            leader: status.leader.map(|id| id.get()),
+            view: match status.source {
+                node::ViewSource::Leader => ViewSource::Leader,
+                node::ViewSource::Local => ViewSource::Local,
+            },
+            quorum: QuorumInfo::of(&members),
+            members,
+            zones: Vec::new(),
+            witness: None,
+        };
         let Some(witness) = witness else { return Self { zones: cluster.zones(), cluster, witness: None } };
         let reachable_outside = |zone: Option<&str>| -> BTreeSet<NodeId> {
             let voters = cluster.members.iter().filter(|member| member.role == MemberRole::Voter && member.reachable);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::api::prelude::*;
-use crate::api::request::call::only;
+use crate::api::request::call::{mismatched_response, only};
 use crate::api::request::path::key_in;
 use crate::node::WriteError;
 use crate::service::{ListedLease, ServiceError, new_lease_id};
@@ -44,17 +44,13 @@ pub(in crate::api) fn ttl_ms(ttl: Duration) -> Result<u64, Invalid> {
     Ok(ttl.as_millis() as u64)
 }
 
-fn seconds(time: Duration) -> u64 {
-    time.as_secs()
-}
-
 fn details(ListedLease { id, lease, left, keys, key_count, more_keys }: ListedLease) -> LeaseDetails {
     let (keys, keys_base64) = LeaseDetails::split_keys(&keys);
     LeaseDetails {
         id: id.get(),
         id_string: id.signed().to_string(),
         ttl_seconds: lease.ttl_ms / 1_000,
-        remaining_seconds: left.map(seconds),
+        remaining_seconds: left.map(|left| left.as_secs()),
         owner: lease.owner,
         key_count: key_count as u64,
         more_keys,
@@ -78,7 +74,7 @@ pub(in crate::api) async fn list_leases(api: &Api, call: &mut Call) -> Result<Re
     let query = call.query(&["after", "limit", "details"])?;
     let after = query.lease_id("after")?.unwrap_or_default();
     let _listing = api.admission().listing(call.deadline(api)?).await?;
-    if query.flag("details")? == Some(true) {
+    if query.flag("details")? {
         let limit = query.number("limit", 1..=DETAILS_MAX)?.unwrap_or(DETAILS_DEFAULT) as usize;
         let (leases, revision, more) = api.service().leases.lease_details(call.request(api, (after, limit))?).await?;
         call.revision = Some(revision);
@@ -141,7 +137,7 @@ pub(in crate::api) async fn get_lease(api: &Api, call: &mut Call) -> Result<Resp
     };
     call.revision = Some(status.revision);
     let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
-    let info = LeaseInfo::new(lease, seconds(status.left), status.keys, status.more);
+    let info = LeaseInfo::new(lease, status.left.as_secs(), status.keys, status.more);
     counted_json(api, call, &info)
 }
 
@@ -179,7 +175,7 @@ pub(in crate::api) async fn keep_lease(api: &Api, call: &Call) -> Result<Respons
     call.query(&[])?;
     let id = id(call, "/keepalive")?;
     let ttl = api.service().leases.keep_lease(call.request(api, id)?).await?;
-    json(StatusCode::OK, &LeaseReply { id: id.get(), ttl_seconds: seconds(ttl) })
+    json(StatusCode::OK, &LeaseReply { id: id.get(), ttl_seconds: ttl.as_secs() })
 }
 
 /// Get the outcome of a request
@@ -216,8 +212,4 @@ fn id(call: &Call, suffix: &str) -> Result<LeaseId, Invalid> {
             crate::api::request::query::shown(text.as_bytes())
         ))
     })
-}
-
-fn mismatched_response() -> Failure {
-    HttpError::InternalInWrite("the response belongs to another operation".to_owned()).into()
 }

@@ -99,7 +99,7 @@ pub(in crate::api) async fn delete_lock(api: &Api, call: &Call) -> Result<Respon
     (status = 404, description = "lock_not_held: the election has no leader"),
 ))]
 pub(in crate::api) async fn get_election(api: &Api, call: &Call) -> Result<Response, Failure> {
-    if !call.query(&["watch"])?.flag("watch")?.unwrap_or(false) {
+    if !call.query(&["watch"])?.flag("watch")? {
         return holder(api, call, ELECTIONS).await;
     }
     let name = name(call, ELECTIONS)?;

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use super::list;
 use crate::api::prelude::*;
 use crate::api::request::accept::VARY;
-use crate::api::request::cursor;
-use crate::node::{Consistency, ReadError};
+use crate::api::request::{cursor, freshness};
+use crate::node::ReadError;
 use crate::service::{Freshness, ResponseBudget};
 use crate::state::{self, RangeRead, StateView};
 use crate::storage::Order;
@@ -116,16 +116,8 @@ impl Listing {
         Ok(edge.and_then(|edge| self.beyond(edge)))
     }
 
-    /// Rejects parameters that differ from those of a cursor's listing.
-    fn check_same(&self, query: &Query<'_>, mode: Option<&Mode>, plan: &list::Plan) -> Result<(), Invalid> {
-        let is_given = |names: &[&'static str]| names.iter().any(|name| query.bytes(name).is_some());
-        let differences = [
-            ("delimiter or contains", mode.is_some_and(|mode| *mode != self.mode)),
-            ("the range (prefix, start, end)", is_given(&["prefix", "start", "end"]) && plan.range != self.range),
-            ("order", is_given(&["order"]) && (plan.order == Order::Descending) != self.descending),
-            ("keys_only", is_given(&["keys_only"]) && plan.keys_only != self.keys_only),
-        ];
-        differences.iter().find(|(_, differs)| *differs).map_or(Ok(()), |(name, _)| Err(list::contradicts_cursor(name)))
+    const fn order(&self) -> Order {
+        if self.descending { Order::Descending } else { Order::Ascending }
     }
 }
 
@@ -153,7 +145,10 @@ impl Browse {
         let limit = plan.limit;
         let freshness = plan.freshness;
         if let Some(BrowseCursor { listing, revision, edge }) = cursor {
-            listing.check_same(query, mode.as_ref(), &plan)?;
+            if mode.is_some_and(|mode| mode != listing.mode) {
+                return Err(list::contradicts_cursor("delimiter or contains"));
+            }
+            plan.check_same(query, &listing.range, listing.order(), listing.keys_only)?;
             if freshness.at_revision.is_some_and(|wanted| wanted != revision) {
                 return Err(list::contradicts_cursor("revision"));
             }
@@ -177,14 +172,8 @@ impl Browse {
     /// Reads the page.
     pub(in crate::api) async fn respond(self, api: &Api, call: &mut Call) -> Result<Response, Failure> {
         let asked = self.freshness;
-        // The data of a revision is the same on every node, so a later page needs no barrier.
-        let freshness = self.pinned.map_or(asked, |revision| Freshness {
-            consistency: Consistency::Stale,
-            min_revision: asked.min_revision.max(Some(revision)),
-            at_revision: Some(revision),
-            local_only: asked.local_only,
-        });
-        let view = call.read(api, freshness, Some((&self.listing.range).into())).await?;
+        let freshness = self.pinned.map_or(asked, |revision| freshness::of_later_page(asked, revision));
+        let view = call.read(api, freshness, (&self.listing.range).into()).await?;
         let staleness = call.staleness.take().flatten();
         call.note_read(asked, view.revision(), staleness);
         let mut response = scanned_json(api, call, move |budget| self.page_body(&view, budget)).await?;
@@ -196,7 +185,7 @@ impl Browse {
         let Self { listing, rest, limit, .. } = self;
         let revision = view.revision();
         let keys_only = listing.keys_only;
-        let order = if listing.descending { Order::Descending } else { Order::Ascending };
+        let order = listing.order();
         let read = rest.map(|range| RangeRead { range, order, limit, bytes_max: PAGE_BYTES_MAX, keys_only });
         let page = match (&read, &listing.mode) {
             (None, _) => Ok(state::BrowsePage::default()),

@@ -2,14 +2,13 @@
 //!
 //! Equal keys and values give the same hash, whatever their revisions and the server version.
 
-use super::kv::selector_of;
+use super::kv::range_of;
 use crate::api::prelude::*;
 use crate::api::request::freshness;
 use crate::node::{DigestScope, ReadError};
 use crate::types::Key;
 use crate::types::limits::KEY_BYTES_MAX;
-use crate::types::{self, KeyRange};
-use crate::wire::{DigestReply, Selector};
+use crate::wire::DigestReply;
 
 const PARAMETERS: &[&str] =
     &["prefix", "start", "end", "skip", "limit", "confirm", "consistency", "max_staleness", "min_revision", "revision"];
@@ -39,16 +38,12 @@ const KEYS_DEFAULT: u64 = 10_000;
 pub(in crate::api) async fn get_digest(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
     let freshness = freshness::parse(&query, call.prefers("local"))?;
-    let range = match selector_of(&query, false)?.map(Selector::into_state).transpose()? {
-        Some(types::Selector::Range(range)) => range,
-        Some(types::Selector::Key(key)) => KeyRange::single(&key),
-        None => KeyRange::all(),
-    };
+    let range = range_of(&query)?;
     let skip = query.number("skip", 0..=KEY_BYTES_MAX as u64)?.unwrap_or_default() as usize;
     let limit = query.number("limit", 1..=KEYS_MAX)?.unwrap_or(KEYS_DEFAULT) as usize;
-    let confirms = query.flag("confirm")?.unwrap_or(false);
+    let confirms = query.flag("confirm")?;
     let deadline = call.deadline(api)?;
-    let view = call.read(api, freshness, Some((&range).into())).await?;
+    let view = call.read(api, freshness, (&range).into()).await?;
     let revision = view.revision();
     let scope = DigestScope { at: revision, range, skip, keys: limit };
     let read = move || Ok((scope.read(&view).map_err(ReadError::from)?, scope));

@@ -66,8 +66,8 @@ async fn respond(api: &Api, call: &mut Call, key: Key, allowed: &'static [&'stat
     let query = call.query(allowed)?;
     let freshness = freshness::parse(&query, call.prefers("local"))?;
     let limit = query.number("limit", 1..=VERSIONS_MAX)?.unwrap_or(VERSIONS_DEFAULT) as usize;
-    let read = HistoryRead { limit, bytes_max: PAGE_BYTES_MAX, keys_only: query.flag("keys_only")?.unwrap_or(false) };
-    let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
+    let read = HistoryRead { limit, bytes_max: PAGE_BYTES_MAX, keys_only: query.flag("keys_only")? };
+    let view = call.read(api, freshness, KeySpan::one(key.as_ref())).await?;
     scanned_json(api, call, move |budget| {
         let history = view.key_history(&key, read, json_size).map_err(ReadError::from)?;
         encode(budget, &HistoryPage::new(key, view.revision(), history))

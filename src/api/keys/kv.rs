@@ -14,16 +14,15 @@ use http::{HeaderMap, Method};
 use crate::api::coordination::leases;
 use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
-use crate::api::request::call::{DURABILITY, only};
+use crate::api::request::call::{DURABILITY, mismatched_response, only};
 use crate::api::request::freshness;
 use crate::api::request::path::key_of;
-use crate::api::request::precondition::{Form, etag};
-use crate::api::request::precondition::{GuardedWrite, Precondition, ReadVerdict};
+use crate::api::request::precondition::{Form, GuardedWrite, Precondition, ReadVerdict, etag};
 use crate::api::request::query::shown;
 use crate::node::ReadError;
 use crate::service::{Freshness, ServiceError, is_counted};
 use crate::state::{self, KeySpan, OpReply, RecordMeta, TxnOp};
-use crate::types::{Key, LeaseId};
+use crate::types::{self, Key, KeyRange, LeaseId};
 use crate::wire::{DeleteReply, PutReply, RawBytes, Record, Selector, WatchEvent};
 
 const CREATE_REVISION: HeaderName = HeaderName::from_static("quorate-create-revision");
@@ -85,7 +84,7 @@ pub(in crate::api) async fn get_key(api: &Api, call: &mut Call) -> Result<Respon
         Box::pin(read(api, call, &key, freshness)).await?
     } else {
         let deadline = call.deadline(api)?;
-        let view = call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await?;
+        let view = call.read(api, freshness, KeySpan::one(key.as_ref())).await?;
         api.service().keys.get(view, key, deadline).await?
     };
     let record = record.ok_or(HttpError::KeyNotFound)?;
@@ -204,7 +203,7 @@ fn lease_of(query: &Query<'_>) -> Result<PutExpiry, Invalid> {
     (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space"),
 ))]
 pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    note_durability(call, PUT)?;
+    call.note_durability(PUT)?;
     let key = key_of(call.head.uri.path())?;
     let lease = lease_of(&call.query(PUT)?)?;
     let precondition = Precondition::parse(call.headers())?;
@@ -231,7 +230,7 @@ pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> R
             response.headers_mut().insert(header::ETAG, etag(meta.mod_revision, Form::Value));
             Ok(response)
         }
-        other => Err(unexpected(&other)),
+        _ => Err(mismatched_response()),
     }
 }
 
@@ -248,7 +247,7 @@ pub(in crate::api) async fn put_key(api: &Api, call: &mut Call, body: Body) -> R
     (status = 409, description = "conflict: off-site durability is unavailable"),
 ))]
 pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    note_durability(call, DELETE)?;
+    call.note_durability(DELETE)?;
     let key = key_of(call.head.uri.path())?;
     let precondition = Precondition::parse(call.headers())?;
     call.deadline(api)?;
@@ -256,12 +255,12 @@ pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Res
         return Ok(redirect);
     }
     call.note_idempotency_key(b"")?;
-    let delete = TxnOp::Delete { selector: crate::types::Selector::Key(key.clone()) };
+    let delete = TxnOp::Delete { selector: types::Selector::Key(key.clone()) };
     let guarded = precondition.guard(&key, delete)?;
     match guarded_write(api, call, guarded, 0).await? {
         OpReply::Delete { deleted: 0 } => Err(HttpError::KeyNotFound.into()),
         OpReply::Delete { deleted } => deleted_response(call, deleted),
-        other => Err(unexpected(&other)),
+        _ => Err(mismatched_response()),
     }
 }
 
@@ -279,7 +278,7 @@ pub(in crate::api) async fn delete_key(api: &Api, call: &mut Call) -> Result<Res
     (status = 409, description = "conflict: off-site durability is unavailable"),
 ))]
 pub(in crate::api) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    note_durability(call, RANGE)?;
+    call.note_durability(RANGE)?;
     let query = call.query(RANGE)?;
     let selector = selector_of(&query, true)?.ok_or_else(|| {
         Invalid::request("a range delete needs prefix, or start and end; an empty prefix is every key")
@@ -294,20 +293,23 @@ pub(in crate::api) async fn delete_keys(api: &Api, call: &mut Call) -> Result<Re
     let reply = call.write(api, txn, 0).await?;
     match only(reply)? {
         OpReply::Delete { deleted } => deleted_response(call, deleted),
-        other => Err(unexpected(&other)),
+        _ => Err(mismatched_response()),
     }
 }
 
-/// Parses the query of a write, and records its durability.
-pub(in crate::api) fn note_durability(call: &mut Call, allowed: &'static [&'static str]) -> Result<(), Invalid> {
-    let durability = call.query(allowed)?.text(DURABILITY)?.map(ToOwned::to_owned);
-    call.note_durability(durability.as_deref())
-}
-
 /// The range that a query names.
-pub(super) fn selector_of(query: &Query<'_>, both_bounds: bool) -> Result<Option<Selector>, Invalid> {
+fn selector_of(query: &Query<'_>, both_bounds: bool) -> Result<Option<Selector>, Invalid> {
     let bytes = |name| query.bytes(name).map(bytes::Bytes::copy_from_slice);
     Selector::of_parts(None, bytes("prefix"), bytes("start"), bytes("end"), both_bounds).map_err(Invalid::request)
+}
+
+/// The range that a read names; all keys if it names none.
+pub(super) fn range_of(query: &Query<'_>) -> Result<KeyRange, Invalid> {
+    Ok(match selector_of(query, false)?.map(Selector::into_state).transpose()? {
+        Some(types::Selector::Range(range)) => range,
+        Some(types::Selector::Key(key)) => KeyRange::single(&key),
+        None => KeyRange::all(),
+    })
 }
 
 fn deleted_response(call: &Call, deleted: u64) -> Result<Response, Failure> {
@@ -327,19 +329,8 @@ async fn guarded_write(api: &Api, call: &mut Call, guarded: GuardedWrite, bytes:
             let current = records.first().map(|record| record.meta.mod_revision);
             Err(HttpError::PreconditionFailed { current, had_weak_tag }.into())
         }
-        other => Err(unexpected(&other)),
+        _ => Err(mismatched_response()),
     }
-}
-
-fn unexpected(reply: &OpReply) -> Failure {
-    let kind = match reply {
-        OpReply::Put { .. } | OpReply::Updated { .. } => "put",
-        OpReply::Get { .. } | OpReply::Found { .. } => "get",
-        OpReply::Delete { .. } | OpReply::Taken { .. } => "delete",
-        OpReply::Txn { .. } => "transaction",
-        OpReply::Granted { .. } | OpReply::Revoked { .. } => "lease",
-    };
-    HttpError::InternalInWrite(format!("the response belongs to another operation: {kind}")).into()
 }
 
 /// What a `dataref` URL asks for.
@@ -372,15 +363,14 @@ impl Dataref {
 async fn read(api: &Api, call: &mut Call, key: &Key, freshness: Freshness) -> Result<Option<state::Record>, Failure> {
     let deadline = call.deadline(api)?;
     let get = |view| api.service().keys.get(view, key.clone(), deadline);
-    let (oldest, compacted) = match call.read(api, freshness, Some(KeySpan::one(key.as_ref()))).await {
+    let (oldest, compacted) = match call.read(api, freshness, KeySpan::one(key.as_ref())).await {
         Err(error @ Failure::Service(ServiceError::Read(ReadError::Compacted { oldest, .. }))) => (oldest, error),
         view => return Ok(get(view?).await?),
     };
     // A record that survived compaction is visible at the oldest readable revision. If another compaction removes that
     // revision meanwhile, read the newest one.
     for at_revision in [Some(oldest), None] {
-        let view = match call.read(api, Freshness { at_revision, ..freshness }, Some(KeySpan::one(key.as_ref()))).await
-        {
+        let view = match call.read(api, Freshness { at_revision, ..freshness }, KeySpan::one(key.as_ref())).await {
             Err(Failure::Service(ServiceError::Read(ReadError::Compacted { .. }))) => continue,
             view => view?,
         };

@@ -8,17 +8,17 @@ use http::HeaderMap;
 use http::header::{self, HeaderValue};
 
 use super::browse::Browse;
-use super::kv::selector_of;
+use super::kv::range_of;
 use crate::api::prelude::*;
 use crate::api::request::accept::{VARY, preference};
 use crate::api::request::cursor::Cursor;
 use crate::api::request::freshness;
-use crate::node::{Consistency, ReadError};
+use crate::node::ReadError;
 use crate::service::{Caller, Freshness, Permit, ResponseBudget};
 use crate::state::{self, Page, RangeRead, StateView};
 use crate::storage::Order;
 use crate::types::limits::{PAGE_BYTES_MAX, PAGE_RECORDS_DEFAULT, PAGE_RECORDS_MAX};
-use crate::types::{KeyRange, Revision, Selector};
+use crate::types::{KeyRange, Revision};
 use crate::wire::size::{ESCAPE_BYTES_MAX, Encoding, RECORD_OVERHEAD_BYTES};
 use crate::wire::{AnyListing, Listing, Record};
 
@@ -72,88 +72,56 @@ pub(super) fn contradicts_cursor(name: &str) -> Invalid {
 }
 
 impl Plan {
+    /// Parameters that are given with a cursor must agree with it.
     fn parse(query: &Query<'_>, local_only: bool) -> Result<Self, Invalid> {
         let plan = Self::without_cursor(query, local_only)?;
-        let Some(text) = query.text("cursor")? else { return Ok(plan) };
-        let is_given = |name| query.bytes(name).is_some();
-        let range = ["prefix", "start", "end"].into_iter().any(is_given).then(|| plan.range.clone());
-        let order = is_given("order").then_some(plan.order);
-        let keys_only = query.flag("keys_only")?;
-        plan.resume(Cursor::decode(text)?, range, order, keys_only)
+        let Some(cursor) = query.text("cursor")?.map(Cursor::decode).transpose()? else { return Ok(plan) };
+        plan.check_same(query, &cursor.range, cursor.order(), cursor.keys_only)?;
+        if plan.freshness.at_revision.is_some_and(|revision| revision != cursor.revision) {
+            return Err(contradicts_cursor("revision"));
+        }
+        if plan.count_only {
+            return Err(Invalid::request(
+                "count_only and cursor are mutually exclusive; every page already has the total count",
+            ));
+        }
+        let range = cursor.range.clone();
+        Ok(Self { range, order: cursor.order(), keys_only: cursor.keys_only, cursor: Some(cursor), ..plan })
+    }
+
+    /// Fails if the query gives another range, order or `keys_only` than the first page had.
+    pub(super) fn check_same(
+        &self,
+        query: &Query<'_>,
+        range: &KeyRange,
+        order: Order,
+        keys_only: bool,
+    ) -> Result<(), Invalid> {
+        let is_given = |names: &[&'static str]| names.iter().any(|name| query.bytes(name).is_some());
+        let differences = [
+            ("the range (prefix, start, end)", is_given(&["prefix", "start", "end"]) && self.range != *range),
+            ("order", is_given(&["order"]) && self.order != order),
+            ("keys_only", is_given(&["keys_only"]) && self.keys_only != keys_only),
+        ];
+        differences.iter().find(|(_, differs)| *differs).map_or(Ok(()), |(name, _)| Err(contradicts_cursor(name)))
     }
 
     /// Reads all parameters but the cursor.
     pub(super) fn without_cursor(query: &Query<'_>, local_only: bool) -> Result<Self, Invalid> {
         let freshness = freshness::parse(query, local_only)?;
         let order = match query.bytes("order") {
-            None => None,
-            Some(b"asc") => Some(Order::Ascending),
-            Some(b"desc") => Some(Order::Descending),
+            None | Some(b"asc") => Order::Ascending,
+            Some(b"desc") => Order::Descending,
             Some(_) => return Err(Invalid::request("the query parameter \"order\" must be asc or desc")),
         };
-        let limit = query.number("limit", 1..=PAGE_RECORDS_MAX as u64)?.unwrap_or(PAGE_RECORDS_DEFAULT as u64);
-        let range = match selector_of(query, false)?.map(crate::wire::Selector::into_state).transpose()? {
-            Some(Selector::Range(range)) => Some(range),
-            Some(Selector::Key(key)) => Some(KeyRange::single(&key)),
-            None => None,
-        };
+        let limit = query.number("limit", 1..=PAGE_RECORDS_MAX as u64)?.unwrap_or(PAGE_RECORDS_DEFAULT as u64) as usize;
+        let range = range_of(query)?;
         let keys_only = query.flag("keys_only")?;
-        let count_only = query.flag("count_only")?.unwrap_or(false);
-        Ok(Self {
-            range: range.unwrap_or_else(KeyRange::all),
-            order: order.unwrap_or(Order::Ascending),
-            limit: limit as usize,
-            keys_only: keys_only.unwrap_or(false),
-            count_only,
-            cursor: None,
-            freshness,
-        })
+        Ok(Self { range, order, limit, keys_only, count_only: query.flag("count_only")?, cursor: None, freshness })
     }
 
-    /// Continues a listing from its cursor. Parameters given with the cursor must agree with it.
-    fn resume(
-        self,
-        cursor: Cursor,
-        range: Option<KeyRange>,
-        order: Option<Order>,
-        keys_only: Option<bool>,
-    ) -> Result<Self, Invalid> {
-        if range.is_some_and(|range| range != cursor.range) {
-            return Err(contradicts_cursor("the range (prefix, start, end)"));
-        }
-        if order.is_some_and(|order| order != cursor.order()) {
-            return Err(contradicts_cursor("order"));
-        }
-        if keys_only.is_some_and(|keys_only| keys_only != cursor.keys_only) {
-            return Err(contradicts_cursor("keys_only"));
-        }
-        if self.freshness.at_revision.is_some_and(|revision| revision != cursor.revision) {
-            return Err(contradicts_cursor("revision"));
-        }
-        if self.count_only {
-            return Err(Invalid::request(
-                "count_only and cursor are mutually exclusive; every page already has the total count",
-            ));
-        }
-        Ok(Self {
-            range: cursor.range.clone(),
-            order: cursor.order(),
-            keys_only: cursor.keys_only,
-            cursor: Some(cursor),
-            ..self
-        })
-    }
-
-    /// The consistency of this page. The first page fixes the revision. The data at a revision is the same on every
-    /// node, so a later page needs no read barrier, only a node that has applied that revision.
     fn page_freshness(&self) -> Freshness {
-        let Some(cursor) = &self.cursor else { return self.freshness };
-        Freshness {
-            consistency: Consistency::Stale,
-            min_revision: self.freshness.min_revision.max(Some(cursor.revision)),
-            at_revision: Some(cursor.revision),
-            local_only: self.freshness.local_only,
-        }
+        self.cursor.as_ref().map_or(self.freshness, |cursor| freshness::of_later_page(self.freshness, cursor.revision))
     }
 }
 
@@ -204,16 +172,15 @@ pub(in crate::api) async fn list_keys(api: &Api, call: &mut Call) -> Result<Resp
             }
         }
         let permit = api.admission().streams.enter(1)?;
-        let view = call.read(api, plan.freshness, Some((&plan.range).into())).await?;
+        let view = call.read(api, plan.freshness, (&plan.range).into()).await?;
         let api = api.clone();
         let caller = call.caller.clone();
         let rest = Some(plan.range.clone());
         return Ok(stream_response(ListingStream { api, caller, plan, view, rest, _permit: permit }));
     }
-    let view = call.read(api, plan.page_freshness(), Some((&plan.range).into())).await?;
-    let requested = plan.freshness;
+    let view = call.read(api, plan.page_freshness(), (&plan.range).into()).await?;
     let staleness = call.staleness.take().flatten();
-    call.note_read(requested, view.revision(), staleness);
+    call.note_read(plan.freshness, view.revision(), staleness);
     let mut response = scanned_json(api, call, move |budget| page_body(&plan, &view, budget)).await?;
     response.headers_mut().insert(header::VARY, VARY);
     Ok(response)
@@ -316,8 +283,7 @@ fn stream_response(start: ListingStream) -> Response {
         let lines = streaming.chunk(range).await.map_err(|failure| std::io::Error::other(failure.to_string()))?;
         Ok::<_, std::io::Error>(Some((lines, streaming)))
     });
-    let mut response = Response::new(Body::from_stream(chunks));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(NDJSON_TYPE));
+    let mut response = typed(HeaderValue::from_static(NDJSON_TYPE), Body::from_stream(chunks));
     response.headers_mut().insert(header::VARY, VARY);
     response
 }

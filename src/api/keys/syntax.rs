@@ -20,10 +20,8 @@ const MEMORY_BYTES_MAX: usize = 32 << 20;
     (status = 413, description = "the body is too large"),
 ))]
 pub(in crate::api) async fn check_yaml(api: &Api, call: &Call, body: Body) -> Result<Response, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
-    let body =
-        crate::api::request::body::read(body, TEXT_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
+    call.plain_query(&[])?;
+    let body = body::read(body, TEXT_BYTES_MAX, api.config().body_timeout, api.admission()).await?;
     let bytes = body.bytes.clone();
     scanned_json(api, call, move |budget| {
         let text = std::str::from_utf8(&bytes)

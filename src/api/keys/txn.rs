@@ -1,10 +1,9 @@
 //! `POST /v1/txn`. A transaction is validated completely before it is proposed.
 
-use super::kv::{ENCODE_INLINE_BYTES_MAX, note_durability};
+use super::kv::ENCODE_INLINE_BYTES_MAX;
 use crate::api::prelude::*;
 use crate::api::request::call::{DURABILITY, json_bytes};
-use crate::service::TXN_BODY_BYTES_MAX;
-use crate::service::{OverloadReason, ServiceError};
+use crate::service::{OverloadReason, ServiceError, TXN_BODY_BYTES_MAX};
 use crate::state::{OpReply, Txn};
 use crate::wire::{TxnReply, TxnRequest};
 
@@ -27,7 +26,7 @@ const PARSE_INLINE_BYTES_MAX: usize = 64 * 1024;
     (status = 507, description = "quota_exceeded: a quota is exceeded, or no majority has enough free disk space"),
 ))]
 pub(in crate::api) async fn run_txn(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    note_durability(call, &[DURABILITY])?;
+    call.note_durability(&[DURABILITY])?;
     call.deadline(api)?;
     if let Some(redirect) = call.redirect(api) {
         return Ok(redirect);

@@ -75,7 +75,7 @@ fn parse_options(query: &Query<'_>, mode: UndoMode) -> Result<UndoOptions, Inval
         return Err(Invalid::request("lease_ttl must be at least 1s"));
     }
     let lease_ttl_ms = lease_ttl.map(|ttl| ttl.as_millis() as u64);
-    let is_all_or_nothing = query.flag("all_or_nothing")? == Some(true);
+    let is_all_or_nothing = query.flag("all_or_nothing")?;
     Ok(UndoOptions { mode, live_leases, lease_ttl_ms, is_all_or_nothing })
 }
 
@@ -188,7 +188,7 @@ async fn run(api: &Api, call: &mut Call, request: UndoRequest, is_summary: bool)
 ))]
 pub(in crate::api) async fn preview_undo(api: &Api, call: &mut Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
-    let is_summary = query.flag("summary")? == Some(true);
+    let is_summary = query.flag("summary")?;
     let limit = query.number("limit", 1..=1_000)?;
     let kind = UndoPageKind::Preview(if is_summary { usize::MAX } else { limit.unwrap_or(1_000) as usize });
     let request = parse(&query, query.time("to_unix_ms", JSON_INTEGER_MAX)?, kind)?;
@@ -219,8 +219,7 @@ pub(in crate::api) async fn preview_undo(api: &Api, call: &mut Call) -> Result<R
     (status = 409, description = "conflict"),
 ))]
 pub(in crate::api) async fn run_undo(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    call.reject_idempotency_key()?;
-    let request = parse(&call.query(&PARAMETERS[3..])?, None, UndoPageKind::Batch)?;
+    let request = parse(&call.plain_query(&PARAMETERS[3..])?, None, UndoPageKind::Batch)?;
     if request.preview.is_none() {
         return Err(Invalid::request("preview_revision is missing; get it from GET /v1/undo").into());
     }

@@ -66,7 +66,7 @@ pub(in crate::api) async fn get_usage(api: &Api, call: &mut Call) -> Result<Resp
     let read = parse_grouping(&query)?;
     let range = KeyRange::prefix(read.prefix.clone()).map_err(Invalid::range)?;
     let source = parse_source(&query, &range)?;
-    let view = call.read(api, Freshness::default(), Some((&range).into())).await?;
+    let view = call.read(api, Freshness::default(), (&range).into()).await?;
     let now = clock::wall();
     scanned_json(api, call, move |budget| encode(budget, &read_page(&view, &read, source, now)?)).await
 }

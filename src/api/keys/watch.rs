@@ -68,7 +68,7 @@ const RECONNECT_MS: u64 = 1_000;
 pub(in crate::api) async fn watch(api: &Api, call: &Call) -> Result<Response, Failure> {
     let query = call.query(PARAMETERS)?;
     let watch = parse(&query, call.headers(), api.config().idle_timeout)?;
-    let keys_only = query.flag("keys_only")?.unwrap_or(false);
+    let keys_only = query.flag("keys_only")?;
     if keys_only && watch.previous {
         return Err(Invalid::request("keys_only and prev are mutually exclusive").into());
     }
@@ -165,7 +165,7 @@ fn parse(query: &Query<'_>, headers: &HeaderMap, idle_timeout: Duration) -> Resu
         selector: selector.unwrap_or_else(|| types::Selector::Range(KeyRange::all())),
         permissions: &[Permission::Watch],
         after_revision: last.or(from),
-        previous: query.flag("prev")?.unwrap_or(false),
+        previous: query.flag("prev")?,
         deletes,
         // Notifications must come often enough to keep the idle timeout from closing the connection.
         progress: progress.min(idle_timeout / 2),

@@ -53,11 +53,8 @@ pub(in crate::api) async fn get_cluster(api: &Api, call: &Call) -> Result<Respon
     (status = 504, description = "outcome_unknown: the transfer began, but no leader is known yet"),
 ))]
 pub(in crate::api) async fn post_leader(api: &Api, call: &mut Call, body: Body) -> Result<Response, Failure> {
-    let is_dry_run = call.query(&["dry_run"])?.flag("dry_run")?.unwrap_or(false);
-    call.reject_idempotency_key()?;
-    call.deadline(api)?;
-    let buffered = body::read_audited(api, call, body, body::ADMIN_BODY_BYTES_MAX).await?;
-    let parsed: LeaderRequest = body::object(&buffered.bytes, LEADER_EXAMPLE)?;
+    let is_dry_run = call.plain_query(&["dry_run"])?.flag("dry_run")?;
+    let parsed: LeaderRequest = body::read_object(api, call, body, body::ADMIN_BODY_BYTES_MAX, LEADER_EXAMPLE).await?;
     let request = call.request(api, NodeId::new(parsed.to))?;
     if is_dry_run {
         return json(StatusCode::OK, &TransferPreview::new(api.service().members.preview_transfer(request).await?));

@@ -28,12 +28,6 @@ const PLAIN_METRICS: HeaderValue = HeaderValue::from_static(telemetry::PLAIN_CON
 /// A snapshot is read and sent in pieces of this many bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 
-fn text(content_type: HeaderValue, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
 /// Check liveness
 #[utoipa::path(get, path = "/healthz", tag = "operations", responses(
     (status = 200, description = "the process is running", body = String, content_type = "text/plain"),
@@ -46,7 +40,7 @@ pub(in crate::api) async fn get_healthz(api: &Api, call: &Call) -> Result<Respon
 /// The response of [`get_healthz`]. A node that has not started sends it without asking Raft's thread.
 pub(super) fn alive(call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
-    Ok(text(TEXT, "ok\n"))
+    Ok(typed(TEXT, "ok\n"))
 }
 
 /// Check readiness for linearizable reads
@@ -59,13 +53,13 @@ pub(super) fn alive(call: &Call) -> Result<Response, Failure> {
     (status = 503, description = "not_ready, with the reason"),
 ))]
 pub(in crate::api) async fn get_readyz(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    let needs_redundancy = call.query(&["redundant"])?.flag("redundant")?.unwrap_or(false);
+    let needs_redundancy = call.query(&["redundant"])?.flag("redundant")?;
     let deadline = call.deadline(api)?;
     api.service().monitoring.ready(deadline).await?;
     if needs_redundancy {
         Box::pin(api.service().monitoring.check_redundant()).await?;
     }
-    Ok(text(TEXT, "ready\n"))
+    Ok(typed(TEXT, "ready\n"))
 }
 
 /// Get Prometheus metrics
@@ -100,8 +94,8 @@ fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
     let open = weight("application/openmetrics-text");
     // etcd's users pipe the response to promtool, which reads only the plain format.
     let mut response = match plain > open || (plain == open && api.service().etcd_config().metrics) {
-        true => text(PLAIN_METRICS, telemetry::plain_text(&metrics)),
-        false => text(OPEN_METRICS, metrics),
+        true => typed(PLAIN_METRICS, telemetry::plain_text(&metrics)),
+        false => typed(OPEN_METRICS, metrics),
     };
     response.headers_mut().insert(header::VARY, VARY);
     response
@@ -122,7 +116,7 @@ fn metrics_response(api: &Api, call: &Call, metrics: String) -> Response {
     (status = 503, description = "not_ready, no_leader, no_quorum"),
 ))]
 pub(in crate::api) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<Response, Failure> {
-    let must_be_current = call.query(&["require_current"])?.flag("require_current")?.unwrap_or(false);
+    let must_be_current = call.query(&["require_current"])?.flag("require_current")?;
     let timeout = call.timeout()?;
     let deadline = api.service().deadline(timeout.or(Some(TIMEOUT_MAX)));
     let operation = SnapshotOptions { built_by: timeout.map(|_| deadline), must_be_current };
@@ -147,7 +141,7 @@ pub(in crate::api) async fn get_snapshot(api: &Api, call: &mut Call) -> Result<R
         api.service().backups.check_download(&caller).map_err(io::Error::other)?;
         piece
     });
-    let mut response = text(HeaderValue::from_static("application/octet-stream"), Body::from_stream(pieces));
+    let mut response = typed(HeaderValue::from_static("application/octet-stream"), Body::from_stream(pieces));
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, size.into());
     headers.insert(SNAPSHOT_REVISION, revision.get().into());

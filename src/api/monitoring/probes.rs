@@ -14,8 +14,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::ops;
 use crate::api::prelude::*;
-use crate::api::request::guard;
-use crate::api::request::guard::AllowedOrigins;
+use crate::api::request::guard::{self, AllowedOrigins};
 use crate::api::response::raw_response;
 use crate::api::routes::Route;
 use crate::node::ReadError;

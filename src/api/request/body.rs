@@ -66,10 +66,20 @@ pub(in crate::api) async fn read_json<T: DeserializeOwned>(
     body: Body,
     example: &str,
 ) -> Result<T, Failure> {
-    call.query(&[])?;
-    call.reject_idempotency_key()?;
+    call.plain_query(&[])?;
+    read_object(api, call, body, ADMIN_BODY_BYTES_MAX, example).await
+}
+
+/// As [`read_json`], for a request that has checked its own query. A malformed timeout is refused before the body is read.
+pub(in crate::api) async fn read_object<T: DeserializeOwned>(
+    api: &Api,
+    call: &Call,
+    body: Body,
+    limit: usize,
+    example: &str,
+) -> Result<T, Failure> {
     call.deadline(api)?;
-    Ok(object(&read_audited(api, call, body, ADMIN_BODY_BYTES_MAX).await?.bytes, example)?)
+    Ok(object(&read_audited(api, call, body, limit).await?.bytes, example)?)
 }
 
 /// Reads a body, and adds it to the audit record.

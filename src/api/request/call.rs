@@ -106,9 +106,9 @@ impl Call {
         Query::parse(self.head.uri.query(), allowed)
     }
 
-    /// Parses and records the value of the query parameter [`DURABILITY`].
-    pub(in crate::api) fn note_durability(&mut self, query: Option<&str>) -> Result<(), Invalid> {
-        self.offsite = match query {
+    /// Parses the query of a write, and records its [`DURABILITY`].
+    pub(in crate::api) fn note_durability(&mut self, allowed: &'static [&'static str]) -> Result<(), Invalid> {
+        self.offsite = match self.query(allowed)?.text(DURABILITY)? {
             None | Some("quorum") => false,
             Some("offsite") => true,
             Some(other) => {
@@ -154,13 +154,14 @@ impl Call {
         lines.flat_map(|line| line.split(',')).any(|one| one.trim().eq_ignore_ascii_case(preference))
     }
 
-    /// Rejects an idempotency key on an admin request, which is idempotent by itself.
-    pub(in crate::api) fn reject_idempotency_key(&self) -> Result<(), Invalid> {
+    /// The query of a request that takes no idempotency key, such as an admin request, which is idempotent by itself.
+    pub(in crate::api) fn plain_query(&self, allowed: &'static [&'static str]) -> Result<Query<'_>, Invalid> {
+        let query = self.query(allowed)?;
         match self.headers().contains_key(&IDEMPOTENCY_KEY) {
             true => Err(Invalid::request(
                 "the header idempotency-key is supported only for writes of keys, transactions and leases; remove it",
             )),
-            false => Ok(()),
+            false => Ok(query),
         }
     }
 
@@ -306,11 +307,17 @@ fn leave_out_body(response: &mut Response) {
     }
 }
 
+/// A response with the status 200.
+pub(in crate::api) fn typed(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
 /// A response whose body is already encoded as JSON.
 pub(in crate::api) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
+    let mut response = typed(JSON, body);
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, JSON);
     response
 }
 
@@ -333,16 +340,15 @@ impl Call {
         Ok(outcome?)
     }
 
-    /// A view at the requested consistency level. The caller needs permission to read `keys`, if they are given.
+    /// A view at the requested consistency level. The caller needs permission to read `keys`.
     pub(in crate::api) async fn read(
         &mut self,
         api: &Api,
-        freshness: Freshness,
-        keys: Option<KeySpan<'_>>,
+        asked: Freshness,
+        keys: KeySpan<'_>,
     ) -> Result<StateView, Failure> {
-        let wanted = keys.map(|keys| (&[Permission::Read][..], keys));
-        let read = api.service().read(self.request(api, freshness)?, wanted).await?;
-        self.note_read(freshness, read.view.revision(), read.staleness);
+        let read = api.service().read(self.request(api, asked)?, Some((&[Permission::Read][..], keys))).await?;
+        self.note_read(asked, read.view.revision(), read.staleness);
         Ok(read.view)
     }
 
@@ -358,14 +364,11 @@ impl Call {
 
 /// The response of a transaction with a single operation.
 pub(in crate::api) fn only(reply: TxnReply) -> Result<OpReply, Failure> {
-    let mut responses = reply.responses.into_iter();
-    match (responses.next(), responses.next()) {
-        (Some(only), None) => Ok(only),
-        _ => Err(HttpError::InternalInWrite(
-            "a transaction with one operation did not return exactly one response".to_owned(),
-        )
-        .into()),
-    }
+    <[OpReply; 1]>::try_from(reply.responses).map(|[only]| only).map_err(|_| mismatched_response())
+}
+
+pub(in crate::api) fn mismatched_response() -> Failure {
+    HttpError::InternalInWrite("the response belongs to another operation".to_owned()).into()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::query::{Query, shown};
 use crate::node::Consistency;
 use crate::service::Freshness;
+use crate::types::Revision;
 use crate::wire::Invalid;
 
 /// The largest allowed `max_staleness`.
@@ -38,6 +39,13 @@ pub(in crate::api) fn parse(query: &Query<'_>, local_only: bool) -> Result<Fresh
     Ok(Freshness { consistency, min_revision, at_revision, local_only })
 }
 
+/// The consistency of a page after the first, which has fixed the revision. The data at a revision is the same on every
+/// node, so this page needs no read barrier, only a node that has applied that revision.
+pub(in crate::api) fn of_later_page(asked: Freshness, revision: Revision) -> Freshness {
+    let min_revision = asked.min_revision.max(Some(revision));
+    Freshness { consistency: Consistency::Stale, min_revision, at_revision: Some(revision), ..asked }
+}
+
 /// The name of a consistency level in the HTTP API.
 pub(in crate::api) fn name(consistency: Consistency) -> &'static str {
     match consistency {
@@ -50,7 +58,6 @@ pub(in crate::api) fn name(consistency: Consistency) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::Revision;
 
     fn parsed(raw: &str) -> Result<Freshness, String> {
         let query = Query::parse(Some(raw), &PARAMETERS).unwrap();

@@ -117,12 +117,11 @@ impl<'a> Query<'a> {
         Ok(self.number(name, least..=JSON_INTEGER_MAX)?.map(Revision::new))
     }
 
-    /// A switch: `true` or `false`; the bare name is `true`.
-    pub(in crate::api) fn flag(&self, name: &'static str) -> Result<Option<bool>, Invalid> {
+    /// A switch: `true` or `false`; the bare name is `true`, and its absence `false`.
+    pub(in crate::api) fn flag(&self, name: &'static str) -> Result<bool, Invalid> {
         match self.bytes(name) {
-            None => Ok(None),
-            Some(b"" | b"true" | b"1") => Ok(Some(true)),
-            Some(b"false" | b"0") => Ok(Some(false)),
+            Some(b"" | b"true" | b"1") => Ok(true),
+            None | Some(b"false" | b"0") => Ok(false),
             Some(other) => Err(wrong(name, other, "true or false")),
         }
     }
@@ -178,7 +177,7 @@ mod tests {
         let query = parse("prefix=a%2Fb+%ff&&limit=7&keys_only").unwrap();
         assert_eq!(query.bytes("prefix"), Some(&b"a/b \xFF"[..]));
         assert_eq!(query.number("limit", 1..=9), Ok(Some(7)));
-        assert_eq!(query.flag("keys_only"), Ok(Some(true)));
+        assert_eq!(query.flag("keys_only"), Ok(true));
         assert_eq!(query.bytes("max_staleness"), None);
         assert_eq!(Query::parse(None, ALLOWED).unwrap().number("limit", 1..=9), Ok(None));
         assert_eq!(

@@ -15,7 +15,7 @@ use crate::state::{OpReply, QueryResult, Record, TxnReply};
 /// must not make the client retry.
 pub(super) const MISMATCH: Error = Error::fixed(Code::Internal, "quorate: the response belongs to another operation");
 
-pub(super) fn key_value(Record { key, value, meta }: Record) -> KeyValue {
+pub(in crate::etcd) fn key_value(Record { key, value, meta }: Record) -> KeyValue {
     KeyValue {
         key: key.into_bytes(),
         create_revision: meta.create_revision.get().cast_signed(),

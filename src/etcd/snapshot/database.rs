@@ -18,12 +18,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{NativeSnapshot, PART_BYTES};
 use crate::codec::bbolt::{PAGE_BYTES, PageWriter};
 use crate::etcd::auth::{etcd_permissions, etcd_roles};
+use crate::etcd::kv::key_value;
 use crate::etcd_proto::StoredLease;
 use crate::etcd_proto::authpb::{Role, User, UserAddOptions};
 use crate::etcd_proto::mvccpb::KeyValue;
 use crate::service::is_supported_bcrypt;
 use crate::state::snapshot::{ContentDigest, EmbeddedSnapshot, InternalTables, SnapshotReader};
-use crate::state::{ADMIN_ROLE, Change, Users, VersionedRecord, swap_root_role};
+use crate::state::{ADMIN_ROLE, Change, Record, RecordMeta, Users, VersionedRecord, swap_root_role};
 use crate::types::{Revision, UserName};
 
 /// The version of the database's schema.
@@ -236,14 +237,8 @@ impl HistoryRows {
             let previous = Revision::new(revision.get().saturating_sub(1));
             self.tombstones.push((revision_key(previous, ADDED_SUB_MIN + sub, true), tombstone.encode_to_vec()));
         }
-        let put = KeyValue {
-            key: tombstone.key,
-            create_revision: create_revision.get().cast_signed(),
-            mod_revision: revision.get().cast_signed(),
-            version: version.cast_signed(),
-            value,
-            lease: lease.get().cast_signed(),
-        };
+        let meta = RecordMeta { create_revision, mod_revision: revision, version, lease };
+        let put = key_value(Record { key, value, meta });
         self.rows.push((revision_key(revision, sub, false), put.encode_to_vec()));
         complete
     }

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
+use crate::etcd::kv::key_value;
 use crate::etcd_proto::etcdserverpb::{ResponseHeader, WatchResponse};
+use crate::etcd_proto::mvccpb::Event;
 use crate::etcd_proto::mvccpb::event::EventType;
-use crate::etcd_proto::mvccpb::{Event, KeyValue};
 use crate::node::{ChangeBatch, ChangeFormat, EncodedChanges, EncodedPart, FormatSlot};
 use crate::service::ServiceError;
 use crate::state::{Change, Record, RecordMeta, VersionedRecord};
@@ -53,17 +54,6 @@ struct Response<'a> {
     last: EncodedPart,
 }
 
-fn key_value(key: &Bytes, value: Bytes, meta: RecordMeta) -> KeyValue {
-    KeyValue {
-        key: key.clone(),
-        create_revision: meta.create_revision.get().cast_signed(),
-        mod_revision: meta.mod_revision.get().cast_signed(),
-        version: meta.version.cast_signed(),
-        value,
-        lease: meta.lease.signed(),
-    }
-}
-
 fn event(change: &VersionedRecord, previous: Option<&Record>) -> Event {
     let (kind, value) = match &change.change {
         Change::Put { value, .. } => (EventType::Put, value.clone()),
@@ -72,8 +62,8 @@ fn event(change: &VersionedRecord, previous: Option<&Record>) -> Event {
     let meta = change.meta().unwrap_or(RecordMeta { mod_revision: change.revision, ..RecordMeta::default() });
     Event {
         r#type: kind.into(),
-        kv: Some(key_value(change.key.as_bytes(), value, meta)),
-        prev_kv: previous.map(|record| key_value(record.key.as_bytes(), record.value.clone(), record.meta)),
+        kv: Some(key_value(Record { key: change.key.clone(), value, meta })),
+        prev_kv: previous.cloned().map(key_value),
     }
 }
 

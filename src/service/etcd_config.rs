@@ -67,10 +67,7 @@ impl EtcdConfig {
     pub(crate) fn password_cost(&self) -> u32 {
         self.bcrypt_cost.unwrap_or(Self::BCRYPT_COST)
     }
-}
 
-/// The limits of etcd's API on this member. `apply` knows only their ceilings, so members may differ in them.
-impl EtcdConfig {
     pub(crate) fn txn_ops_limit(&self) -> usize {
         self.txn_ops_max.unwrap_or(ETCD_TXN_OPERATIONS_DEFAULT).min(TXN_OPERATIONS_CEILING)
     }

@@ -114,9 +114,7 @@ impl KeyService {
         self.context.node.check_pinned(revision)?;
         authorize(&self.context.node, caller, &[Permission::Read], range.into())
     }
-}
 
-impl KeyService {
     /// Runs a transaction that [is read-only](Txn::is_read_only).
     async fn read_txn(&self, caller: &Caller, txn: Txn, deadline: Instant) -> Result<TxnReply, ServiceError> {
         stages::enter(Stage::ReadBarrier);
@@ -193,28 +191,7 @@ impl KeyService {
             .scan(Some(deadline), move || flatten_outcome(reader.check_history_reads(&txn, &principal, now)))
             .await
     }
-}
 
-/// Merges the ranges that were read at past revisions before the write into the write's outcome.
-fn with_past_reads(outcome: Result<TxnReply, WriteError>, reads: Option<PastReads>) -> Result<TxnReply, WriteError> {
-    match (outcome, reads) {
-        (Ok(reply), Some(reads)) => Ok(reads.complete(reply)),
-        (Err(WriteError::Rejected(rejection)), Some(_)) => Err(PastReads::explain(rejection).into()),
-        (outcome, _) => outcome,
-    }
-}
-
-/// A rejection is reported as if the transaction had gone through the log.
-fn flatten_outcome<T>(outcome: Result<Result<T, Rejection>, impl Into<ReadError>>) -> Result<T, ServiceError> {
-    Ok(outcome.map_err(|error| ServiceError::Read(error.into()))?.map_err(WriteError::Rejected)?)
-}
-
-fn has_own_lease(view: &StateView, key: &Key) -> Result<bool, ReadError> {
-    let lease = view.get(key)?.map_or(LeaseId::ZERO, |record| record.meta.lease);
-    Ok(view.lease(lease)?.is_some_and(|lease| lease.key.is_some()))
-}
-
-impl KeyService {
     /// Fails unless the transaction only renews the TTLs of keys, which would otherwise expire, or repeats a committed
     /// request.
     async fn refuse_new_leases(
@@ -254,6 +231,25 @@ impl KeyService {
             false => Ok(()),
         }
     }
+}
+
+/// Merges the ranges that were read at past revisions before the write into the write's outcome.
+fn with_past_reads(outcome: Result<TxnReply, WriteError>, reads: Option<PastReads>) -> Result<TxnReply, WriteError> {
+    match (outcome, reads) {
+        (Ok(reply), Some(reads)) => Ok(reads.complete(reply)),
+        (Err(WriteError::Rejected(rejection)), Some(_)) => Err(PastReads::explain(rejection).into()),
+        (outcome, _) => outcome,
+    }
+}
+
+/// A rejection is reported as if the transaction had gone through the log.
+fn flatten_outcome<T>(outcome: Result<Result<T, Rejection>, impl Into<ReadError>>) -> Result<T, ServiceError> {
+    Ok(outcome.map_err(|error| ServiceError::Read(error.into()))?.map_err(WriteError::Rejected)?)
+}
+
+fn has_own_lease(view: &StateView, key: &Key) -> Result<bool, ReadError> {
+    let lease = view.get(key)?.map_or(LeaseId::ZERO, |record| record.meta.lease);
+    Ok(view.lease(lease)?.is_some_and(|lease| lease.key.is_some()))
 }
 
 /// The keys that any branch of the transaction puts with a TTL.

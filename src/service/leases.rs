@@ -266,28 +266,7 @@ impl LeaseService {
         let request = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
         Ok(self.context.read(request, None).await?.view)
     }
-}
 
-/// The most keys of a lease that are counted, and the most that are listed.
-const KEYS_COUNTED_MAX: usize = 100;
-const KEYS_LISTED_MAX: usize = 3;
-
-/// A page ends once it has read keys of this many bytes, or [`LEASE_KEYS_EXAMINED_MAX`] keys.
-const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
-
-/// A lease in a listing.
-pub(crate) struct ListedLease {
-    pub(crate) id: LeaseId,
-    pub(crate) lease: Lease,
-    /// The remaining TTL; `None` if the leader did not report it.
-    pub(crate) left: Option<Duration>,
-    pub(crate) keys: Vec<Bytes>,
-    pub(crate) key_count: usize,
-    /// Whether it has more keys than were counted.
-    pub(crate) more_keys: bool,
-}
-
-impl LeaseService {
     /// Up to `limit` of the caller's leases with an id above `after`, the revision that was read, and whether there are
     /// more.
     pub(crate) async fn lease_details(
@@ -330,38 +309,7 @@ impl LeaseService {
         }
         Ok((listed, revision, more))
     }
-}
 
-/// What a revocation did.
-#[derive(Debug, Default)]
-pub(crate) struct Revocation {
-    /// The keys that this request deleted. Beyond the first command, the leader may delete some by itself.
-    pub(crate) deleted: u64,
-    pub(crate) revision: Revision,
-}
-
-impl Revocation {
-    /// Adds the reply to one command, and returns whether keys may remain.
-    fn add(&mut self, reply: &TxnReply) -> bool {
-        self.revision = reply.revision;
-        let [OpReply::Revoked { deleted, more }] = reply.responses[..] else { return true };
-        self.deleted += deleted;
-        more
-    }
-}
-
-/// The transaction that deletes more keys of a lease that has ended; `None` if none remain. Blocks on the disk.
-fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
-    let Some(lease) = view.lease(id)?.filter(|lease| lease.is_ending()) else { return Ok(None) };
-    let Some(key) = view.lease_keys(id, &lease, 1)?.pop() else { return Ok(None) };
-    Ok(view.get(&key)?.map(|record| {
-        let target = CompareTarget::ModRevision(record.meta.mod_revision);
-        let unchanged = Compare { key, target, operator: CompareOperator::Equal };
-        Txn { compares: vec![unchanged], success: vec![TxnOp::Revoke { lease: id }], failure: Vec::new() }
-    }))
-}
-
-impl LeaseService {
     /// Ends a lease, and returns once all its keys are deleted. `idempotency_key` is that of a [`Write`].
     /// Unless the client set the deadline, each part has the default timeout, up to [`TIMEOUT_MAX`] in all.
     pub(crate) async fn revoke(
@@ -422,4 +370,52 @@ impl LeaseService {
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key };
         self.keys.write(Request { caller: Caller::SYSTEM, deadline, operation }).await.map(Some)
     }
+}
+
+/// The most keys of a lease that are counted, and the most that are listed.
+const KEYS_COUNTED_MAX: usize = 100;
+const KEYS_LISTED_MAX: usize = 3;
+
+/// A page ends once it has read keys of this many bytes, or [`LEASE_KEYS_EXAMINED_MAX`] keys.
+const KEY_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// A lease in a listing.
+pub(crate) struct ListedLease {
+    pub(crate) id: LeaseId,
+    pub(crate) lease: Lease,
+    /// The remaining TTL; `None` if the leader did not report it.
+    pub(crate) left: Option<Duration>,
+    pub(crate) keys: Vec<Bytes>,
+    pub(crate) key_count: usize,
+    /// Whether it has more keys than were counted.
+    pub(crate) more_keys: bool,
+}
+
+/// What a revocation did.
+#[derive(Debug, Default)]
+pub(crate) struct Revocation {
+    /// The keys that this request deleted. Beyond the first command, the leader may delete some by itself.
+    pub(crate) deleted: u64,
+    pub(crate) revision: Revision,
+}
+
+impl Revocation {
+    /// Adds the reply to one command, and returns whether keys may remain.
+    fn add(&mut self, reply: &TxnReply) -> bool {
+        self.revision = reply.revision;
+        let [OpReply::Revoked { deleted, more }] = reply.responses[..] else { return true };
+        self.deleted += deleted;
+        more
+    }
+}
+
+/// The transaction that deletes more keys of a lease that has ended; `None` if none remain. Blocks on the disk.
+fn next_part(view: &StateView, id: LeaseId) -> Result<Option<Txn>, ReadError> {
+    let Some(lease) = view.lease(id)?.filter(|lease| lease.is_ending()) else { return Ok(None) };
+    let Some(key) = view.lease_keys(id, &lease, 1)?.pop() else { return Ok(None) };
+    Ok(view.get(&key)?.map(|record| {
+        let target = CompareTarget::ModRevision(record.meta.mod_revision);
+        let unchanged = Compare { key, target, operator: CompareOperator::Equal };
+        Txn { compares: vec![unchanged], success: vec![TxnOp::Revoke { lease: id }], failure: Vec::new() }
+    }))
 }

@@ -408,34 +408,7 @@ impl LockService {
         let name = name.to_vec();
         Ok((self.context.scan(Some(deadline), move || holder(&view, &name)).await?, revision))
     }
-}
 
-fn created_at(key: &Key, revision: Revision) -> Compare {
-    Compare { key: key.clone(), target: CompareTarget::CreateRevision(revision), operator: CompareOperator::Equal }
-}
-
-fn unexpected() -> LockError {
-    ServiceError::Internal("the response belongs to another transaction".to_owned()).into()
-}
-
-/// The state of one client's watch of an election.
-pub(crate) struct Observer {
-    caller: Caller,
-    name: Bytes,
-    /// `None` until the current leader is read.
-    watcher: Option<Watcher>,
-    /// The revisions that changed a claim, and whose leader was not read yet.
-    changed: VecDeque<Revision>,
-    last: Option<HeldLock>,
-}
-
-impl Observer {
-    pub(crate) const fn new(caller: Caller, name: Bytes) -> Self {
-        Self { caller, name, watcher: None, changed: VecDeque::new(), last: None }
-    }
-}
-
-impl LockService {
     /// Waits for a leader or a value that the observer has not seen. Returns it with the revision that was read.
     pub(crate) async fn next_leader(&self, observer: &mut Observer) -> Result<(HeldLock, Revision), LockError> {
         loop {
@@ -496,5 +469,30 @@ impl LockService {
         let at_revision = changed.pop_front();
         let freshness = Freshness { consistency: Consistency::Stale, at_revision, ..Freshness::default() };
         self.holder(caller, name, freshness, self.context.deadline(None)).await
+    }
+}
+
+fn created_at(key: &Key, revision: Revision) -> Compare {
+    Compare { key: key.clone(), target: CompareTarget::CreateRevision(revision), operator: CompareOperator::Equal }
+}
+
+fn unexpected() -> LockError {
+    ServiceError::Internal("the response belongs to another transaction".to_owned()).into()
+}
+
+/// The state of one client's watch of an election.
+pub(crate) struct Observer {
+    caller: Caller,
+    name: Bytes,
+    /// `None` until the current leader is read.
+    watcher: Option<Watcher>,
+    /// The revisions that changed a claim, and whose leader was not read yet.
+    changed: VecDeque<Revision>,
+    last: Option<HeldLock>,
+}
+
+impl Observer {
+    pub(crate) const fn new(caller: Caller, name: Bytes) -> Self {
+        Self { caller, name, watcher: None, changed: VecDeque::new(), last: None }
     }
 }

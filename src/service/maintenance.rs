@@ -82,9 +82,7 @@ impl MaintenanceService {
         self.context.authorize_change(&caller, deadline).await?.compact_once(revision, deadline).await?;
         Ok(self.context.node.revision().max(revision))
     }
-}
 
-impl MaintenanceService {
     /// Has other replicas confirm a digest that the caller was authorized to read. `false` if there are none to ask.
     pub(crate) async fn confirm_digest(
         &self,

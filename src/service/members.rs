@@ -178,9 +178,7 @@ impl MemberService {
         let Request { caller, deadline, operation: level } = request;
         Ok(self.context.authorize_change(&caller, deadline).await?.raise_level(level, deadline).await?)
     }
-}
 
-impl MemberService {
     /// It reveals no more than the status of a node that is starting.
     pub(crate) fn bootstrap_status(&self) -> BootstrapStatus {
         self.context.node.bootstrap_status()

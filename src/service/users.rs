@@ -488,21 +488,7 @@ impl UserService {
         self.context.check_known(caller)?;
         Ok(self.context.node.on_behalf_of(caller.principal.clone()))
     }
-}
 
-/// The last export, and the users that it was made from. Mirrors ask every second, and users rarely change.
-#[derive(Default)]
-struct ExportCache(tokio::sync::Mutex<Option<(Users, Arc<UserExport>)>>);
-
-/// The users of this cluster at one moment.
-pub(crate) struct ExportedUsers {
-    pub(crate) cluster: ClusterId,
-    /// The clusters from which this one copies users, directly or indirectly.
-    pub(crate) copied_from: Vec<ClusterId>,
-    pub(crate) export: Arc<UserExport>,
-}
-
-impl UserService {
     /// A linearizable read of all users, for an administrator.
     pub(crate) async fn export(&self, request: Request<()>) -> Result<ExportedUsers, ServiceError> {
         let node = &self.context.node;
@@ -529,4 +515,16 @@ impl UserService {
         *cached = Some((users, Arc::clone(&export)));
         Ok(ExportedUsers { cluster: node.ids_and_term().0, copied_from, export })
     }
+}
+
+/// The last export, and the users that it was made from. Mirrors ask every second, and users rarely change.
+#[derive(Default)]
+struct ExportCache(tokio::sync::Mutex<Option<(Users, Arc<UserExport>)>>);
+
+/// The users of this cluster at one moment.
+pub(crate) struct ExportedUsers {
+    pub(crate) cluster: ClusterId,
+    /// The clusters from which this one copies users, directly or indirectly.
+    pub(crate) copied_from: Vec<ClusterId>,
+    pub(crate) export: Arc<UserExport>,
 }

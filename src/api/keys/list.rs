@@ -123,6 +123,28 @@ impl Plan {
     fn page_freshness(&self) -> Freshness {
         self.cursor.as_ref().map_or(self.freshness, |cursor| freshness::of_later_page(self.freshness, cursor.revision))
     }
+
+    fn range_read(&self, range: KeyRange, limit: usize, bytes_max: usize) -> RangeRead {
+        RangeRead { range, order: self.order, limit, bytes_max, keys_only: self.keys_only }
+    }
+
+    fn listing(&self, page: Page, revision: Revision, count: u64) -> Listing {
+        let last = page.records.last().filter(|_| page.more).map(|record| record.key.clone());
+        let next_cursor = last.map(|last| self.cursor_after(last, revision, count).encode());
+        let items = page.records.into_iter().map(|record| Record::from_state(record, self.keys_only)).collect();
+        Listing { revision: revision.get(), count, items, next_cursor }
+    }
+
+    fn cursor_after(&self, last: crate::types::Key, revision: Revision, count: u64) -> Cursor {
+        Cursor {
+            range: self.range.clone(),
+            descending: self.order == Order::Descending,
+            keys_only: self.keys_only,
+            revision,
+            count,
+            last,
+        }
+    }
 }
 
 /// List keys
@@ -236,30 +258,6 @@ fn limit_encoded_size(page: &mut Page, bytes_max: usize) {
     let kept = fitting.count().max(1);
     page.more |= kept < page.records.len();
     page.records.truncate(kept);
-}
-
-impl Plan {
-    fn range_read(&self, range: KeyRange, limit: usize, bytes_max: usize) -> RangeRead {
-        RangeRead { range, order: self.order, limit, bytes_max, keys_only: self.keys_only }
-    }
-
-    fn listing(&self, page: Page, revision: Revision, count: u64) -> Listing {
-        let last = page.records.last().filter(|_| page.more).map(|record| record.key.clone());
-        let next_cursor = last.map(|last| self.cursor_after(last, revision, count).encode());
-        let items = page.records.into_iter().map(|record| Record::from_state(record, self.keys_only)).collect();
-        Listing { revision: revision.get(), count, items, next_cursor }
-    }
-
-    fn cursor_after(&self, last: crate::types::Key, revision: Revision, count: u64) -> Cursor {
-        Cursor {
-            range: self.range.clone(),
-            descending: self.order == Order::Descending,
-            keys_only: self.keys_only,
-            revision,
-            count,
-            last,
-        }
-    }
 }
 
 /// The position of a streamed listing.

@@ -295,38 +295,7 @@ impl Call {
         }
         response
     }
-}
 
-/// Drops the body of a response to `HEAD`, and sets `Content-Length`. hyper would do so too, but omits the length of an
-/// empty body.
-fn leave_out_body(response: &mut Response) {
-    let body = std::mem::take(response.body_mut());
-    // In a 304 response, `Content-Length` would describe the unchanged value, so it must not be 0.
-    if let Some(length) = body.size_hint().exact().filter(|_| response.status() != StatusCode::NOT_MODIFIED) {
-        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
-    }
-}
-
-/// A response with the status 200.
-pub(in crate::api) fn typed(content_type: HeaderValue, body: impl Into<Body>) -> Response {
-    let mut response = Response::new(body.into());
-    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
-    response
-}
-
-/// A response whose body is already encoded as JSON.
-pub(in crate::api) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response {
-    let mut response = typed(JSON, body);
-    *response.status_mut() = status;
-    response
-}
-
-pub(in crate::api) fn json(status: StatusCode, value: &impl serde::Serialize) -> Result<Response, Failure> {
-    let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
-    Ok(json_bytes(status, body))
-}
-
-impl Call {
     /// Proposes a transaction. `bytes` is the size of the request, for the adaptive write limit.
     pub(in crate::api) async fn write(&mut self, api: &Api, txn: Txn, bytes: usize) -> Result<TxnReply, Failure> {
         let idempotency_key = self.idempotency_key.clone();
@@ -360,6 +329,35 @@ impl Call {
             self.staleness = Some(staleness);
         }
     }
+}
+
+/// Drops the body of a response to `HEAD`, and sets `Content-Length`. hyper would do so too, but omits the length of an
+/// empty body.
+fn leave_out_body(response: &mut Response) {
+    let body = std::mem::take(response.body_mut());
+    // In a 304 response, `Content-Length` would describe the unchanged value, so it must not be 0.
+    if let Some(length) = body.size_hint().exact().filter(|_| response.status() != StatusCode::NOT_MODIFIED) {
+        response.headers_mut().entry(header::CONTENT_LENGTH).or_insert(length.into());
+    }
+}
+
+/// A response with the status 200.
+pub(in crate::api) fn typed(content_type: HeaderValue, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
+    response
+}
+
+/// A response whose body is already encoded as JSON.
+pub(in crate::api) fn json_bytes(status: StatusCode, body: impl Into<Body>) -> Response {
+    let mut response = typed(JSON, body);
+    *response.status_mut() = status;
+    response
+}
+
+pub(in crate::api) fn json(status: StatusCode, value: &impl serde::Serialize) -> Result<Response, Failure> {
+    let body = serde_json::to_vec(value).map_err(|error| HttpError::Internal(error.to_string()))?;
+    Ok(json_bytes(status, body))
 }
 
 /// The response of a transaction with a single operation.

@@ -111,36 +111,7 @@ impl AuditService {
         page.rest.silent = silent;
         Ok(page)
     }
-}
 
-/// How far the time of a record may be from that of its revision, in milliseconds: latency and clock skew.
-const SLACK_MS: u64 = 15_000;
-
-/// One request makes at most this many search steps, of this many records each.
-const STEPS_MAX: usize = 16;
-const STEP_RECORDS: usize = 1_000;
-
-/// The state of a search.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct WriterSearch {
-    /// The revisions whose records may still be found. Empty once the search is complete.
-    pub(crate) revisions: Vec<Revision>,
-    pub(crate) from: Option<AuditCursor>,
-}
-
-/// The result of one request of a search.
-pub(crate) struct WriterMatches {
-    pub(crate) records: Vec<(Revision, Record)>,
-    /// The names of the members that did not respond.
-    pub(crate) silent: Vec<String>,
-    pub(crate) rest: WriterSearch,
-}
-
-fn unix_ms(record: &Record) -> Option<u64> {
-    parse_time(&record.time).ok().map(|time| time.get())
-}
-
-impl AuditService {
     /// Continues a search.
     pub(crate) async fn writers(&self, request: Request<WriterSearch>) -> Result<WriterMatches, ServiceError> {
         let Request { caller, deadline, operation: WriterSearch { mut revisions, mut from } } = request;
@@ -175,6 +146,44 @@ impl AuditService {
         }
         Ok(WriterMatches { records: found, silent, rest: WriterSearch { revisions, from } })
     }
+
+    /// Opens this node's audit log after the record with this sequence number.
+    pub(crate) async fn read_audit_log(&self, request: Request<u64>) -> Result<AuditReader, ServiceError> {
+        let Request { caller, deadline, operation: after } = request;
+        self.context.authorize_export(&caller, deadline).await?;
+        let permit = self.context.admission.streams.enter(1)?;
+        let log = self.auditor.as_ref().ok_or_else(|| ReadError::NotReady("it keeps no audit log".into()))?.log.clone();
+        let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
+        let next = log.position_after(after).await.map_err(unreadable)?;
+        Ok(AuditReader { node: self.context.node.clone(), caller, log, next, _permit: permit })
+    }
+}
+
+/// How far the time of a record may be from that of its revision, in milliseconds: latency and clock skew.
+const SLACK_MS: u64 = 15_000;
+
+/// One request makes at most this many search steps, of this many records each.
+const STEPS_MAX: usize = 16;
+const STEP_RECORDS: usize = 1_000;
+
+/// The state of a search.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct WriterSearch {
+    /// The revisions whose records may still be found. Empty once the search is complete.
+    pub(crate) revisions: Vec<Revision>,
+    pub(crate) from: Option<AuditCursor>,
+}
+
+/// The result of one request of a search.
+pub(crate) struct WriterMatches {
+    pub(crate) records: Vec<(Revision, Record)>,
+    /// The names of the members that did not respond.
+    pub(crate) silent: Vec<String>,
+    pub(crate) rest: WriterSearch,
+}
+
+fn unix_ms(record: &Record) -> Option<u64> {
+    parse_time(&record.time).ok().map(|time| time.get())
 }
 
 /// Reads the audit log page by page, for as long as its caller is an administrator.
@@ -193,19 +202,6 @@ impl AuditReader {
         self.node.check_permissions_current().map_err(io::Error::other)?;
         self.node.users().check_admin(&self.caller.principal, clock::wall()).map_err(io::Error::other)?;
         Ok((!page.is_empty()).then_some((page, Self { next, ..self })))
-    }
-}
-
-impl AuditService {
-    /// Opens this node's audit log after the record with this sequence number.
-    pub(crate) async fn read_audit_log(&self, request: Request<u64>) -> Result<AuditReader, ServiceError> {
-        let Request { caller, deadline, operation: after } = request;
-        self.context.authorize_export(&caller, deadline).await?;
-        let permit = self.context.admission.streams.enter(1)?;
-        let log = self.auditor.as_ref().ok_or_else(|| ReadError::NotReady("it keeps no audit log".into()))?.log.clone();
-        let unreadable = |error: io::Error| ReadError::NotReady(format!("its audit log can't be read: {error}"));
-        let next = log.position_after(after).await.map_err(unreadable)?;
-        Ok(AuditReader { node: self.context.node.clone(), caller, log, next, _permit: permit })
     }
 }
 

@@ -208,6 +208,20 @@ impl KeyService {
         self.context.node.write(Txn::default(), Principal::System, None, deadline).await?;
         Ok(self.context.node.catch_up_before_change(deadline).await?)
     }
+
+    /// The history of a range up to now. The caller must be authorized to read some part of the range.
+    pub(crate) async fn changes(&self, request: Request<KeyRange>) -> Result<ReadableChanges, ServiceError> {
+        let Request { caller, deadline, operation: range } = request;
+        let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
+        let view = self.context.read(read, None).await?.view;
+        let users = self.context.node.users();
+        let restriction = match self.context.check(&caller, &[Permission::Read], (&range).into()) {
+            Ok(()) => None,
+            Err(_) if users.may_read_part_of(&caller.principal, &range) => Some((users, caller.principal)),
+            Err(error) => return Err(error),
+        };
+        Ok(ReadableChanges { view, range, restriction })
+    }
 }
 
 /// What a request needs permission for.
@@ -290,21 +304,5 @@ impl ReadableChanges {
             restriction.is_some_and(|(users, caller)| users.check(caller, Permission::Read, KeySpan::one(key)).is_err())
         };
         Ok(self.view.past_changes(&self.range, after, from, |change| is_hidden(&change.key) || accept(change))?)
-    }
-}
-
-impl KeyService {
-    /// The history of a range up to now. The caller must be authorized to read some part of the range.
-    pub(crate) async fn changes(&self, request: Request<KeyRange>) -> Result<ReadableChanges, ServiceError> {
-        let Request { caller, deadline, operation: range } = request;
-        let read = Request { caller: caller.clone(), deadline, operation: Freshness::default() };
-        let view = self.context.read(read, None).await?.view;
-        let users = self.context.node.users();
-        let restriction = match self.context.check(&caller, &[Permission::Read], (&range).into()) {
-            Ok(()) => None,
-            Err(_) if users.may_read_part_of(&caller.principal, &range) => Some((users, caller.principal)),
-            Err(error) => return Err(error),
-        };
-        Ok(ReadableChanges { view, range, restriction })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderValue, Method, header};
+use http::Method;
 use serde_json::{Map, Value};
 
 use super::call::Call;
@@ -93,12 +93,7 @@ impl Client {
         let dry_run_query = if dry_run { "&dry_run=true" } else { "" };
         let target = format!("/v1/backups{name_segment}?force={force}{dry_run_query}");
         let call = if dry_run { Call::read(method, target) } else { Call::write(method, target) };
-        let call = match block.map(serde_json::to_vec).transpose().map_err(|error| Error::Usage(error.to_string()))? {
-            Some(body) => {
-                call.header(header::CONTENT_TYPE, HeaderValue::from_static("application/json")).body(body.into())
-            }
-            None => call,
-        };
+        let call = if let Some(block) = block { call.json(block)? } else { call };
         self.call(call.timeout(Some(CHANGE_TIMEOUT))).await?.json()
     }
 

@@ -11,7 +11,7 @@ use percent_encoding::percent_encode;
 use serde::de::DeserializeOwned;
 
 use super::call::Call;
-use super::kv::{SEGMENT, append, list_query, range_query};
+use super::kv::{SEGMENT, list_query, range_query};
 use super::{Client, Error, ListOptions, Response};
 use crate::types::{Key, KeyRange, LeaseId};
 use crate::wire::{AuditSearchPage, HistoryPage, LeaseDetailsPage, LocksPage, PermissionsReply, SearchPage, TreePage};
@@ -145,9 +145,7 @@ impl Client {
         query: &[String],
         timeout: Option<Duration>,
     ) -> Result<Response<T>, Error> {
-        let mut target = path.to_owned();
-        append(&mut target, query);
-        self.call(Call::read(Method::GET, target).timeout(timeout)).await?.json()
+        self.call(Call::read(Method::GET, path.to_owned()).query(query).timeout(timeout)).await?.json()
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 use backon::BackoffBuilder;
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::credentials::Credentials;
@@ -51,6 +52,8 @@ const EXCERPT_CHARS_MAX: usize = 120;
 /// The start of the error message for a non-Quorate response.
 pub(super) const FOREIGN_RESPONSE: &str = "the response is not from Quorate";
 
+pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
+
 /// The server-side timeout, in whole milliseconds with the unit: `1500ms`.
 const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("quorate-timeout");
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
@@ -58,9 +61,10 @@ pub(super) const REVISION_HEADER: HeaderName = HeaderName::from_static("quorate-
 const STALENESS_HEADER: HeaderName = HeaderName::from_static("quorate-staleness-ms");
 
 /// The effect of a request, which decides whether it is safe to retry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Effect {
     /// Changes nothing.
+    #[default]
     Read,
     /// May change something.
     Write,
@@ -69,7 +73,7 @@ pub(super) enum Effect {
 }
 
 /// A request and its retry policy.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Call {
     pub(super) effect: Effect,
     pub(super) method: Method,
@@ -91,13 +95,14 @@ pub(super) struct Call {
     pub(super) is_urgent: bool,
 }
 
-/// A successful response.
+/// A successful response. Its body is either in `body`, or still to be read from `stream`.
 #[derive(Debug)]
 pub(super) struct Reply {
     /// Whether the key does not exist. The body must then be ignored.
     pub(super) absent: bool,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
+    stream: Option<reqwest::Response>,
 }
 
 /// Why one attempt failed.
@@ -175,23 +180,7 @@ impl fmt::Display for AttemptError {
 
 impl Call {
     pub(super) fn read(method: Method, target: String) -> Self {
-        let headers = Vec::new();
-        let body = Bytes::new();
-        let timeout = None;
-        let work_timeout = Duration::ZERO;
-        Self {
-            effect: Effect::Read,
-            method,
-            target,
-            headers,
-            body,
-            timeout,
-            work_timeout,
-            may_be_absent: false,
-            takes_idempotency_key: false,
-            fails_on_conflict: false,
-            is_urgent: false,
-        }
+        Self { method, target, ..Self::default() }
     }
 
     pub(super) fn write(method: Method, target: String) -> Self {
@@ -205,6 +194,20 @@ impl Call {
 
     pub(super) fn body(mut self, body: Bytes) -> Self {
         self.body = body;
+        self
+    }
+
+    pub(super) fn json(self, body: &impl Serialize) -> Result<Self, Error> {
+        let body = serde_json::to_vec(body).map_err(|error| Error::Usage(error.to_string()))?;
+        Ok(self.header(header::CONTENT_TYPE, JSON).body(body.into()))
+    }
+
+    /// Appends encoded parameters to the query.
+    pub(super) fn query(mut self, parameters: &[String]) -> Self {
+        for parameter in parameters {
+            self.target.push(if self.target.contains('?') { '&' } else { '?' });
+            self.target.push_str(parameter);
+        }
         self
     }
 
@@ -242,8 +245,7 @@ impl Call {
 impl Client {
     /// Makes the call and reads the whole response body.
     pub(super) async fn call(&self, call: Call) -> Result<Reply, Error> {
-        let response = self.attempts(&call, true).await?;
-        Ok(Reply { absent: response.absent, headers: response.headers, body: response.body })
+        self.attempts(&call, true).await
     }
 
     /// Makes the call and returns the response, for the caller to stream its body.
@@ -263,7 +265,7 @@ impl Client {
         }
     }
 
-    async fn attempts(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
+    async fn attempts(&self, call: &Call, collect: bool) -> Result<Reply, Error> {
         if call.takes_idempotency_key && self.inner.retry_writes {
             let name = format!("{:016x}{:016x}", rand::random::<u64>(), rand::random::<u64>());
             let name = HeaderValue::try_from(name).map_err(|error| Error::Usage(error.to_string()))?;
@@ -278,7 +280,7 @@ impl Client {
         self.retry_loop(call, collect).await.map_err(|error| self.explain_empty_secret(call, error))
     }
 
-    async fn retry_loop(&self, call: &Call, collect: bool) -> Result<RawResponse, Error> {
+    async fn retry_loop(&self, call: &Call, collect: bool) -> Result<Reply, Error> {
         let now = clock::now();
         let timeout = call.timeout.unwrap_or(self.inner.timeout);
         let mut deadline = now + timeout;
@@ -379,7 +381,7 @@ impl Client {
         (endpoint, attempt): (&str, u32),
         until: Instant,
         collect: bool,
-    ) -> Result<RawResponse, AttemptError> {
+    ) -> Result<Reply, AttemptError> {
         // With several endpoints, the connect timeout moves on to the next one, and the lookup continues.
         if self.inner.endpoints.len() == 1 && self.inner.network.is_none() {
             let prepared = Box::pin(tokio::time::timeout_at(until, http_resolver::prepare(endpoint))).await;
@@ -428,7 +430,7 @@ impl Client {
         let status = response.status();
         let headers = response.headers().clone();
         if status.is_success() && !collect {
-            return Ok(RawResponse { absent: false, headers, body: Bytes::new(), stream: Some(response) });
+            return Ok(Reply { absent: false, headers, body: Bytes::new(), stream: Some(response) });
         }
         let body = match tokio::time::timeout_at(attempt_deadline, read_body(response)).await {
             Ok(body) => body?,
@@ -436,11 +438,11 @@ impl Client {
         };
         // A node always sends its revision. A success without it comes from another server at that address.
         if status.is_success() && headers.contains_key(REVISION_HEADER) {
-            return Ok(RawResponse { absent: false, headers, body, stream: None });
+            return Ok(Reply { absent: false, headers, body, stream: None });
         }
         match problem_of(status, &headers, &body) {
             AttemptError::Problem(problem, _) if call.may_be_absent && problem.code == Code::KeyNotFound => {
-                Ok(RawResponse { absent: true, headers, body, stream: None })
+                Ok(Reply { absent: true, headers, body, stream: None })
             }
             failure => Err(failure),
         }
@@ -451,14 +453,6 @@ impl Client {
 fn backoff() -> backon::ExponentialBackoff {
     let builder = backon::ExponentialBuilder::new().with_min_delay(BACKOFF_MIN).with_max_delay(BACKOFF_MAX);
     builder.without_max_times().with_jitter().with_jitter_seed(crate::host::random()).build()
-}
-
-/// A successful response. Its body is either in `body`, or still to be read from `stream`.
-struct RawResponse {
-    absent: bool,
-    headers: HeaderMap,
-    body: Bytes,
-    stream: Option<reqwest::Response>,
 }
 
 /// The minimum delay before the call is retried after this failure, or the final error if it must not be retried.

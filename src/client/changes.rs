@@ -8,7 +8,6 @@ use http::Method;
 
 use super::browse::parameter;
 use super::call::Call;
-use super::kv::append;
 use super::{Client, Error};
 use crate::wire::{ChangesPage, RevisionWriter, UndoReply, WritersPage};
 
@@ -113,8 +112,7 @@ impl Client {
 
     /// Writes one batch of an undo. It is safe to repeat.
     pub(crate) async fn undo_batch(&self, query: &UndoQuery, cursor: Option<&str>) -> Result<UndoReply, Error> {
-        let mut target = "/v1/undo".to_owned();
-        append(&mut target, &query.parameters(cursor));
-        Ok(self.call(Call::write(Method::POST, target)).await?.json()?.value)
+        let call = Call::write(Method::POST, "/v1/undo".to_owned()).query(&query.parameters(cursor));
+        Ok(self.call(call).await?.json()?.value)
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderValue, Method, header};
+use http::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -17,8 +17,6 @@ use crate::wire::{
     ClusterReply, CompactReply, CompactRequest, LeaderReply, LeaderRequest, LevelReply, LevelRequest,
     MemberChangeReply, SeriesReply, StatusReply, TransferPreview, UpdateMemberRequest, VerifyReply,
 };
-
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 impl Client {
     /// The status of the node that responds.
@@ -58,10 +56,8 @@ impl Client {
     /// # Errors
     /// [`Error`], as the transfer would fail.
     pub async fn preview_leadership_transfer(&self, to: NodeId) -> Result<Response<TransferPreview>, Error> {
-        let body =
-            serde_json::to_vec(&LeaderRequest { to: to.get() }).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::read(Method::POST, "/v1/cluster/leader?dry_run=true".to_owned());
-        self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
+        self.call(call.json(&LeaderRequest { to: to.get() })?).await?.json()
     }
 
     /// Raises the format level of the cluster, and returns the current level.
@@ -85,9 +81,7 @@ impl Client {
         target: &str,
         request: &impl Serialize,
     ) -> Result<Response<T>, Error> {
-        let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
-        let call = Call::write(Method::POST, target.to_owned());
-        self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
+        self.call(Call::write(Method::POST, target.to_owned()).json(request)?).await?.json()
     }
 
     /// Adds a member. The node must be running, with an empty directory and `--join`.
@@ -149,10 +143,7 @@ impl Client {
         let MemberOptions { dry_run, force } = options;
         let target = format!("/v1/cluster/members{member}?dry_run={dry_run}&force={force}");
         let call = if dry_run { Call::read(method, target) } else { Call::write(method, target) };
-        let call = match body.map(serde_json::to_vec).transpose().map_err(|error| Error::Usage(error.to_string()))? {
-            Some(body) => call.header(header::CONTENT_TYPE, JSON).body(body.into()),
-            None => call,
-        };
+        let call = if let Some(body) = body { call.json(body)? } else { call };
         self.call(call).await?.json()
     }
 }
@@ -179,14 +170,9 @@ impl Client {
         &self,
         request: &BootstrapRequest,
     ) -> Result<Response<BootstrapReply>, Error> {
-        let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
-        let call = Call::write(Method::POST, PATH.to_owned());
-        let call = call.header(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        self.call(call.body(body.into())).await?.json()
+        self.post_json(PATH, request).await
     }
-}
 
-impl Client {
     /// The recent elections, membership changes and alarms, newest first. It needs no leader.
     ///
     /// # Errors
@@ -204,9 +190,7 @@ impl Client {
         let query = window.map(|window| format!("?window={}ms", window.as_millis())).unwrap_or_default();
         self.call(Call::read(Method::GET, format!("/v1/cluster/series{query}"))).await?.json()
     }
-}
 
-impl Client {
     /// The verification status of all members.
     ///
     /// # Errors

@@ -2,14 +2,12 @@
 //!
 //! Keys can be any bytes. All pages of a listing are read at one revision.
 
-use std::fmt::Write as _;
-
 use bytes::Bytes;
 use futures::stream::{self, Stream, TryStreamExt};
 use http::{HeaderMap, HeaderValue, Method, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use super::call::{Call, number};
+use super::call::{Call, JSON, number};
 use super::{Client, Consistency, Error, ListOptions, Precondition, ReadOptions, Response, WriteOptions};
 use crate::types::{Key, KeyRange};
 use crate::wire::{DeleteReply, DigestReply, Listing, PutReply, Record, TxnOp, TxnReply, TxnRequest};
@@ -26,9 +24,7 @@ impl Client {
     /// # Errors
     /// [`Error`]; `precondition_failed` if the precondition does not hold.
     pub async fn put(&self, key: &Key, value: Bytes, options: WriteOptions) -> Result<Response<PutReply>, Error> {
-        let call = Call::write(Method::PUT, key_target(key, options)?).body(value).timeout(options.timeout);
-        let call = call.idempotent(!options.offsite);
-        self.call(with_precondition(call, options.precondition)?).await?.json()
+        self.call(key_write(Method::PUT, key, options)?.body(value)).await?.json()
     }
 
     /// Reads a value; `None` if there is no such key.
@@ -36,9 +32,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn get(&self, key: &Key, options: ReadOptions) -> Result<Response<Option<Record>>, Error> {
-        let mut target = path_of(key)?;
-        append(&mut target, &read_query(options));
-        let reply = self.call(Call::read(Method::GET, target).may_be_absent().timeout(options.timeout)).await?;
+        let call = Call::read(Method::GET, path_of(key)?).query(&read_query(options));
+        let reply = self.call(call.may_be_absent().timeout(options.timeout)).await?;
         let record = match reply.absent {
             true => None,
             false => Some(record_of(key, &reply.headers, reply.body.clone())?),
@@ -51,9 +46,7 @@ impl Client {
     /// # Errors
     /// [`Error`]; `precondition_failed` if the precondition does not hold.
     pub async fn delete(&self, key: &Key, options: WriteOptions) -> Result<Response<DeleteReply>, Error> {
-        let call = Call::write(Method::DELETE, key_target(key, options)?).may_be_absent().timeout(options.timeout);
-        let call = call.idempotent(!options.offsite);
-        let reply = self.call(with_precondition(call, options.precondition)?).await?;
+        let reply = self.call(key_write(Method::DELETE, key, options)?.may_be_absent()).await?;
         if reply.absent {
             let nothing = reply.response(DeleteReply { deleted: 0, revision: 0 });
             let value = DeleteReply { revision: nothing.revision.get(), ..nothing.value };
@@ -67,12 +60,8 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn delete_range(&self, range: &KeyRange, options: WriteOptions) -> Result<Response<DeleteReply>, Error> {
-        let mut target = "/v1/kv".to_owned();
-        let mut query = range_query(range);
-        query.extend(write_query(options));
-        append(&mut target, &query);
-        let call = Call::write(Method::DELETE, target).timeout(options.timeout).idempotent(!options.offsite);
-        self.call(call).await?.json()
+        let call = Call::write(Method::DELETE, "/v1/kv".to_owned()).query(&range_query(range));
+        self.call(with_options(call, options)).await?.json()
     }
 
     /// One page of the keys of a range; `cursor` is the `next_cursor` of the previous page.
@@ -85,11 +74,8 @@ impl Client {
         cursor: Option<&str>,
         options: ListOptions,
     ) -> Result<Response<Listing>, Error> {
-        let mut query = range_query(range);
-        query.extend(list_query(cursor, options));
-        let mut target = "/v1/kv".to_owned();
-        append(&mut target, &query);
-        let call = Call::read(Method::GET, target).timeout(options.read.timeout);
+        let call = Call::read(Method::GET, "/v1/kv".to_owned()).query(&range_query(range));
+        let call = call.query(&list_query(cursor, options)).timeout(options.read.timeout);
         self.call(call.header(header::ACCEPT, JSON)).await?.json()
     }
 
@@ -108,9 +94,7 @@ impl Client {
         let mut query = range_query(range);
         query.extend(read_query(options));
         query.extend([format!("skip={skip}"), format!("limit={keys}")]);
-        let mut target = "/v1/digest".to_owned();
-        append(&mut target, &query);
-        self.call(Call::read(Method::GET, target).timeout(options.timeout)).await?.json()
+        self.get_page("/v1/digest", &query, options.timeout).await
     }
 
     /// Like [`Self::digest`], and fails unless a majority of the voters has the same hash at that revision.
@@ -122,9 +106,7 @@ impl Client {
     ) -> Result<Response<DigestReply>, Error> {
         let mut query = range_query(range);
         query.push(format!("skip={skip}&limit={keys}&revision={revision}&confirm=true"));
-        let mut target = "/v1/digest".to_owned();
-        append(&mut target, &query);
-        self.call(Call::read(Method::GET, target)).await?.json()
+        self.get_page("/v1/digest", &query, None).await
     }
 
     /// Every record of a range in order, page by page, all at one revision.
@@ -152,18 +134,12 @@ impl Client {
     /// # Errors
     /// [`Error`]. A comparison that does not hold is no error: `succeeded` is false then.
     pub async fn txn(&self, request: &TxnRequest, options: WriteOptions) -> Result<Response<TxnReply>, Error> {
-        let body = serde_json::to_vec(request).map_err(|error| Error::Usage(error.to_string()))?;
-        let mut target = "/v1/txn".to_owned();
-        append(&mut target, &write_query(options));
         let reads_only =
             request.success.iter().chain(&request.failure).all(|op| matches!(op, TxnOp::Get(_) | TxnOp::Query(_)));
-        let call =
-            Call::write(Method::POST, target).timeout(options.timeout).idempotent(!options.offsite && !reads_only);
-        self.call(call.header(header::CONTENT_TYPE, JSON).body(body.into())).await?.json()
+        let call = with_options(Call::write(Method::POST, "/v1/txn".to_owned()), options);
+        self.call(call.idempotent(!options.offsite && !reads_only).json(request)?).await?.json()
     }
 }
-
-const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
 fn path_of(key: &Key) -> Result<String, Error> {
     path_below("/v1/kv/", key)
@@ -182,15 +158,15 @@ pub(super) fn path_below(base: &str, key: &Key) -> Result<String, Error> {
     Ok(format!("{base}{}", percent_encode(bytes, set)))
 }
 
-/// Path and query of a write of a key.
-pub(super) fn key_target(key: &Key, options: WriteOptions) -> Result<String, Error> {
-    let mut target = path_of(key)?;
-    append(&mut target, &write_query(options));
-    Ok(target)
+/// A write of one key, with its precondition.
+pub(super) fn key_write(method: Method, key: &Key, options: WriteOptions) -> Result<Call, Error> {
+    with_precondition(with_options(Call::write(method, path_of(key)?), options), options.precondition)
 }
 
-fn write_query(options: WriteOptions) -> Vec<String> {
-    options.offsite.then(|| "durability=offsite".to_owned()).into_iter().collect()
+/// Applies the durability and the timeout of a write. An off-site write takes no idempotency key.
+fn with_options(call: Call, options: WriteOptions) -> Call {
+    let durability = options.offsite.then(|| "durability=offsite".to_owned());
+    call.query(durability.as_slice()).timeout(options.timeout).idempotent(!options.offsite)
 }
 
 pub(super) fn range_query(range: &KeyRange) -> Vec<String> {
@@ -225,15 +201,7 @@ fn read_query(options: ReadOptions) -> Vec<String> {
     query
 }
 
-pub(super) fn append(target: &mut String, query: &[String]) {
-    for (position, parameter) in query.iter().enumerate() {
-        let mark = if position == 0 { '?' } else { '&' };
-        // Writing to a string can't fail.
-        let _ = write!(target, "{mark}{parameter}");
-    }
-}
-
-pub(super) fn with_precondition(call: Call, precondition: Precondition) -> Result<Call, Error> {
+fn with_precondition(call: Call, precondition: Precondition) -> Result<Call, Error> {
     Ok(match precondition {
         Precondition::None => call,
         Precondition::Match(revision) => {

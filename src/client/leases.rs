@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
-use http::{HeaderValue, Method, header};
+use http::Method;
 use percent_encoding::percent_encode;
 use serde::Serialize;
 
 use super::call::Call;
-use super::kv::{SEGMENT, append, key_target, with_precondition};
+use super::kv::{SEGMENT, key_write};
 use super::{Client, Error, Response, WriteOptions};
 use crate::types::{Key, LeaseId};
 use crate::wire::{
@@ -29,11 +29,6 @@ pub enum Expiry {
 /// The time that a lock request gets in addition to its wait time.
 const RESPONSE_TIME: Duration = Duration::from_secs(10);
 
-fn json(call: Call, body: &impl Serialize) -> Result<Call, Error> {
-    let body = serde_json::to_vec(body).map_err(|error| Error::Usage(error.to_string()))?;
-    Ok(call.header(header::CONTENT_TYPE, HeaderValue::from_static("application/json")).body(body.into()))
-}
-
 impl Client {
     /// Writes a key with a lease or a TTL.
     ///
@@ -46,15 +41,12 @@ impl Client {
         expiry: Expiry,
         options: WriteOptions,
     ) -> Result<Response<PutReply>, Error> {
-        let mut target = key_target(key, options)?;
         let parameter = match expiry {
             Expiry::Lease(lease) => format!("lease={lease}"),
             Expiry::Ttl(ttl) => format!("ttl={}ms", ttl.as_millis()),
         };
-        target.push(if options.offsite { '&' } else { '?' });
-        target.push_str(&parameter);
-        let call = Call::write(Method::PUT, target).body(value).timeout(options.timeout).idempotent(!options.offsite);
-        self.call(with_precondition(call, options.precondition)?).await?.json()
+        let call = key_write(Method::PUT, key, options)?.query(&[parameter]).body(value);
+        self.call(call).await?.json()
     }
 
     /// Grants a lease.
@@ -63,7 +55,7 @@ impl Client {
     /// [`Error`].
     pub async fn grant_lease(&self, ttl_seconds: u64) -> Result<Response<LeaseReply>, Error> {
         let call = Call::write(Method::POST, "/v1/leases".to_owned()).idempotent(true);
-        self.call(json(call, &GrantLeaseRequest { ttl_seconds, id: None })?).await?.json()
+        self.call(call.json(&GrantLeaseRequest { ttl_seconds, id: None })?).await?.json()
     }
 
     /// Restarts the TTL of a lease. The lease lasts at least one TTL from the start of this call.
@@ -153,7 +145,7 @@ impl Client {
         // double the timeout.
         let timeout = 2 * (Duration::from_secs(wait_seconds) + RESPONSE_TIME);
         let call = Call::read(Method::POST, target).timeout(Some(timeout)).fails_on_conflict();
-        self.call(json(call, request)?).await?.json()
+        self.call(call.json(request)?).await?.json()
     }
 
     /// Releases a lock or resigns, also while waiting.
@@ -161,8 +153,7 @@ impl Client {
     /// # Errors
     /// [`Error`]; `lock_not_held` if there was nothing to release.
     pub async fn unlock(&self, name: &Key, lease: LeaseId) -> Result<Response<DeleteReply>, Error> {
-        let mut target = format!("/v1/locks/{}", percent_encode(name.as_ref(), SEGMENT));
-        append(&mut target, &[format!("lease={lease}")]);
+        let target = format!("/v1/locks/{}?lease={lease}", percent_encode(name.as_ref(), SEGMENT));
         self.call(Call::write(Method::DELETE, target)).await?.json()
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, header};
+use http::Method;
 
 use super::browse::parameter;
 use super::call::Call;
@@ -44,11 +44,8 @@ impl Client {
         limit_bytes: u64,
         force: bool,
     ) -> Result<Response<QuotaInfo>, Error> {
-        let body =
-            serde_json::to_vec(&SetQuotaRequest { limit_bytes }).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::write(Method::PUT, format!("{}?force={force}", target(prefix)?));
-        let json = HeaderValue::from_static("application/json");
-        self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
+        self.call(call.json(&SetQuotaRequest { limit_bytes })?).await?.json()
     }
 
     /// Removes a quota and returns its last status.

@@ -2,7 +2,7 @@
 //!
 //! Creating a sync is idempotent. A write to mirrored keys fails with [`Error::Refused`].
 
-use http::{HeaderValue, Method, header};
+use http::Method;
 use percent_encoding::percent_encode;
 
 use super::call::Call;
@@ -80,11 +80,9 @@ impl Client {
         is_paused: bool,
         copies_users: bool,
     ) -> Result<Response<SyncInfo>, Error> {
-        let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
         let query = format!("overwrite={overwrites}&paused={is_paused}&copy_users={copies_users}");
         let call = Call::write(Method::PUT, format!("/v1/syncs/{name}?{query}"));
-        let json = HeaderValue::from_static("application/json");
-        self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await?.json()
+        self.call(call.json(declaration)?).await?.json()
     }
 
     /// Deletes a sync and returns its last status.
@@ -130,10 +128,8 @@ impl Client {
         declaration: &SyncDeclaration,
         copies_users: bool,
     ) -> Result<(), Error> {
-        let body = serde_json::to_vec(declaration).map_err(|error| Error::Usage(error.to_string()))?;
         let call = Call::read(Method::PUT, format!("/v1/syncs/{name}?dry_run=true&copy_users={copies_users}"));
-        let json = HeaderValue::from_static("application/json");
-        self.call(call.header(header::CONTENT_TYPE, json).body(body.into())).await.map(drop)
+        self.call(call.json(declaration)?).await.map(drop)
     }
 
     /// Removes a sync only if it is paused.

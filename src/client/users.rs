@@ -2,7 +2,6 @@
 
 use http::{HeaderValue, Method, header};
 use percent_encoding::percent_encode;
-use serde::Serialize;
 
 use super::call::{Call, Effect};
 use super::kv::SEGMENT;
@@ -17,13 +16,6 @@ use crate::wire::{
 
 const AUTH: &str = "/v1/auth";
 pub(super) const SIGN_IN: &str = "/v1/auth/sign-in";
-
-/// A write with a body in JSON.
-fn json_write(method: Method, target: String, body: &impl Serialize) -> Result<Call, Error> {
-    let body = serde_json::to_vec(body).map_err(|error| Error::Usage(error.to_string()))?;
-    let json = HeaderValue::from_static("application/json");
-    Ok(Call::write(method, target).header(header::CONTENT_TYPE, json).body(body.into()))
-}
 
 fn user_path(name: &UserName) -> String {
     format!("{AUTH}/users/{}", percent_encode(name.as_str().as_bytes(), SEGMENT))
@@ -57,7 +49,7 @@ impl Client {
         token: Option<String>,
     ) -> Result<Response<NewTokenReply>, Error> {
         let request = EnableAuthRequest { user: user.to_string(), token };
-        let call = json_write(Method::POST, format!("{AUTH}/enable"), &request)?;
+        let call = Call::write(Method::POST, format!("{AUTH}/enable")).json(&request)?;
         let Some(token) = &request.token else { return self.call(call).await?.json() };
         let bearer = HeaderValue::try_from(format!("Bearer {token}"));
         let bearer = bearer.map_err(|_| Error::Usage("the token is not a valid HTTP header value".to_owned()))?;
@@ -86,7 +78,7 @@ impl Client {
             None => Call::read(Method::GET, target),
             Some(known) => {
                 let request = UserExportRequest { known: known.to_vec() };
-                Call { effect: Effect::Read, ..json_write(Method::POST, target, &request)? }
+                Call::read(Method::POST, target).json(&request)?
             }
         };
         self.call(call.fails_on_conflict()).await?.json()
@@ -105,7 +97,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn sign_in(&self, request: &SignInRequest) -> Result<Response<NewTokenReply>, Error> {
-        self.call(json_write(Method::POST, SIGN_IN.to_owned(), request)?).await?.json()
+        self.call(Call::write(Method::POST, SIGN_IN.to_owned()).json(request)?).await?.json()
     }
 
     /// All users.
@@ -129,7 +121,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn put_user(&self, name: &UserName, request: &SetUserRequest) -> Result<Response<UserInfo>, Error> {
-        self.call(json_write(Method::PUT, user_path(name), request)?).await?.json()
+        self.call(Call::write(Method::PUT, user_path(name)).json(request)?).await?.json()
     }
 
     /// Grants and revokes roles of a user atomically, and keeps the others.
@@ -137,7 +129,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn patch_user(&self, name: &UserName, patch: &UserPatch) -> Result<Response<UserInfo>, Error> {
-        self.call(json_write(Method::PATCH, user_path(name), patch)?).await?.json()
+        self.call(Call::write(Method::PATCH, user_path(name)).json(patch)?).await?.json()
     }
 
     /// Deletes a user and its tokens, and returns its last state.
@@ -169,7 +161,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn put_role(&self, name: &Name, rights: &RoleRights) -> Result<Response<RoleDetails>, Error> {
-        self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), rights)?).await?.json()
+        self.call(Call::write(Method::PUT, format!("{AUTH}/roles/{name}")).json(rights)?).await?.json()
     }
 
     /// All roles, with their permissions on prefixes.
@@ -185,7 +177,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn set_role(&self, name: &Name, request: &SetRoleRequest) -> Result<Response<RoleInfo>, Error> {
-        self.call(json_write(Method::PUT, format!("{AUTH}/roles/{name}"), request)?).await?.json()
+        self.call(Call::write(Method::PUT, format!("{AUTH}/roles/{name}")).json(request)?).await?.json()
     }
 
     /// Grants and revokes permissions of a role atomically, and keeps the others.
@@ -193,7 +185,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn patch_role(&self, name: &Name, patch: &RolePatch) -> Result<Response<RoleDetails>, Error> {
-        self.call(json_write(Method::PATCH, format!("{AUTH}/roles/{name}"), patch)?).await?.json()
+        self.call(Call::write(Method::PATCH, format!("{AUTH}/roles/{name}")).json(patch)?).await?.json()
     }
 
     /// Deletes a role, removes it from its users, and returns its last state.
@@ -217,7 +209,7 @@ impl Client {
     /// # Errors
     /// [`Error`].
     pub async fn create_token(&self, request: &NewTokenRequest) -> Result<Response<NewTokenReply>, Error> {
-        self.call(json_write(Method::POST, format!("{AUTH}/tokens"), request)?).await?.json()
+        self.call(Call::write(Method::POST, format!("{AUTH}/tokens")).json(request)?).await?.json()
     }
 
     /// Revokes a token.

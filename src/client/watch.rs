@@ -14,7 +14,7 @@ use http::{HeaderValue, Method, header};
 use percent_encoding::percent_encode;
 
 use super::call::Call;
-use super::kv::{SEGMENT, append, range_query};
+use super::kv::{SEGMENT, range_query};
 use super::{Client, Error};
 use crate::types::{Revision, Selector};
 use crate::wire::WatchMessage;
@@ -216,13 +216,11 @@ impl WatchState {
     /// Opens the watch after the last delivered revision. Once that revision is known, it retries for as long as the
     /// cluster is unavailable.
     async fn open(&self) -> Result<reqwest::Response, Error> {
-        let mut target = "/v1/watch".to_owned();
         let from = self.delivered.map(|delivered| format!("from_revision={}", delivered + 1));
-        append(&mut target, &self.query.iter().cloned().chain(from).collect::<Vec<_>>());
-        let lines = HeaderValue::from_static("application/x-ndjson");
+        let call = Call::read(Method::GET, "/v1/watch".to_owned()).query(&self.query).query(from.as_slice());
+        let call = call.header(header::ACCEPT, HeaderValue::from_static("application/x-ndjson"));
         loop {
-            match self.client.open(Call::read(Method::GET, target.clone()).header(header::ACCEPT, lines.clone())).await
-            {
+            match self.client.open(call.clone()).await {
                 Ok((_, response)) => return Ok(response),
                 Err(Error::Unavailable { .. }) if self.delivered.is_some() => tokio::time::sleep(RETRY_PAUSE).await,
                 Err(error) => return Err(error),

@@ -1,12 +1,9 @@
 //! JSON types of the comparisons in a transaction: one property of a key or range, and an operand of the right type.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize as DeriveSerialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::Selector;
 use super::bytestring::{self, KEY, VALUE};

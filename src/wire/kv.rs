@@ -2,13 +2,10 @@
 //!
 //! In a `keys_only` listing a record has no value, which is distinct from an empty value.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize as DeriveSerialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::bytestring::{self, Encoded, KEY, LAST, VALUE};
 use super::lease_id;
@@ -186,18 +183,18 @@ pub struct RawBytes(pub Vec<u8>);
 /// Gives a type with a manual `Serialize` the OpenAPI schema of the struct that it is deserialized from.
 macro_rules! schema_of {
     ($type:ty, $fields:ty, $name:literal) => {
-        impl PartialSchema for $type {
-            fn schema() -> RefOr<Schema> {
-                <$fields>::schema()
+        impl utoipa::PartialSchema for $type {
+            fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+                <$fields as utoipa::PartialSchema>::schema()
             }
         }
 
         impl ToSchema for $type {
-            fn name() -> Cow<'static, str> {
-                Cow::Borrowed($name)
+            fn name() -> std::borrow::Cow<'static, str> {
+                $name.into()
             }
 
-            fn schemas(schemas: &mut Vec<(String, RefOr<Schema>)>) {
+            fn schemas(schemas: &mut Vec<(String, utoipa::openapi::RefOr<utoipa::openapi::Schema>)>) {
                 <$fields>::schemas(schemas);
             }
         }

@@ -2,14 +2,11 @@
 //!
 //! An operation with further options has the same JSON name, and a Rust type of its own.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::de::{Deserializer, Error as _};
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize as DeriveSerialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::bytestring::{self, KEY, VALUE, number_if_any};
 use super::kv::schema_of;

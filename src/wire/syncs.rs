@@ -2,12 +2,10 @@
 //!
 //! A declaration contains no secrets, only the paths of files that hold them.
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::Invalid;
 use super::kv::schema_of;

@@ -1,11 +1,8 @@
 //! The JSON response of a transaction, with the result of each operation that ran.
 
-use std::borrow::Cow;
-
 use serde::ser::{SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::kv::schema_of;
 use super::lease_id;

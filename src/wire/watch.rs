@@ -1,12 +1,9 @@
 //! The messages of `/v1/watch`, which are the same in `text/event-stream` and `application/x-ndjson`.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::ser::{Serialize, SerializeStruct, Serializer};
 use serde::{Deserialize, Serialize as DeriveSerialize};
-use utoipa::openapi::{RefOr, Schema};
-use utoipa::{PartialSchema, ToSchema};
+use utoipa::ToSchema;
 
 use super::bytestring::{self, Encoded, KEY, VALUE};
 use super::kv::schema_of;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::alarms::Alarm;
+use super::auth::AuthState;
 use super::changes::{WatchSet, WatchSpec, Watcher};
 use super::cluster::format_level::FormatLevels;
 use super::cluster::leader_transfer::{TransferError, TransferOutcome, Transfers};
@@ -25,7 +26,7 @@ use crate::node::kv::quotas::label;
 use crate::node::startup::operator_bootstrap::{BootstrapStatus, NewBootstrap};
 use crate::node::trends::exchange::ClusterSeries;
 use crate::node::trends::requests::RequestStats;
-use crate::node::verify::Confirmation;
+use crate::node::verify::{Confirmation, Verifier};
 use crate::raft::{Fatal, Roster, WitnessStatus};
 use crate::state::{Digest, Level, Quotas, Txn, TxnReply};
 use crate::transport::PeerHandler;
@@ -289,19 +290,9 @@ impl Node {
 
 /// Users and authentication.
 impl Node {
-    /// Whether authentication is enabled. Waits until `deadline` if the node is about to find out.
-    pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
-        self.0.auth.auth_enabled(deadline).await
-    }
-
-    /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
-    pub(crate) fn is_starting_or_removed(&self) -> bool {
-        self.0.auth.is_starting_or_removed()
-    }
-
-    /// Whether the node has caught up at least to the point where it became a member.
-    pub(crate) fn has_member_state(&self) -> bool {
-        self.0.auth.has_member_state()
+    /// What this node knows about the status of authentication.
+    pub(crate) fn auth(&self) -> &AuthState {
+        &self.0.auth
     }
 
     /// Fails unless this node's permissions are recent enough to authorize a read that does not ask the leader. Cheap.
@@ -363,12 +354,15 @@ impl Node {
 }
 
 /// Replica verification.
-/// For replica verification.
 impl Node {
+    fn verifier(&self) -> Result<&Arc<Verifier>, ReadError> {
+        self.0.context.member_part(&self.0.peer_router.verifier).map_err(ReadError::NotReady)
+    }
+
     /// The verification status of this replica; `None` while the node starts.
     #[must_use]
     pub fn local_verification(&self) -> Option<ReplicaStatus> {
-        self.0.verifier.get().map(|verifier| verifier.status())
+        self.0.peer_router.verifier.get().map(|verifier| verifier.status())
     }
 
     /// The status of all members, after starting a scrub on each if `start` is set. `None` for one that does not
@@ -377,7 +371,7 @@ impl Node {
         &self,
         start: Option<ScrubSpeed>,
     ) -> Result<Vec<(NodeId, Option<ReplicaStatus>)>, ReadError> {
-        Ok(self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?.cluster_status(start).await)
+        Ok(self.verifier()?.cluster_status(start).await)
     }
 
     /// Returns `true` once a majority of the voters confirms the digest, and `false` if no other replica can be asked.
@@ -388,8 +382,7 @@ impl Node {
         digest: &Digest,
         deadline: Instant,
     ) -> Result<bool, ReadError> {
-        let verifier = self.0.context.member_part(&self.0.verifier).map_err(ReadError::NotReady)?;
-        let reason = match tokio::time::timeout_at(deadline, verifier.confirm_digest(scope, digest)).await {
+        let reason = match tokio::time::timeout_at(deadline, self.verifier()?.confirm_digest(scope, digest)).await {
             Ok(Confirmation::Confirmed) => return Ok(true),
             Ok(Confirmation::Impossible) => return Ok(false),
             Ok(Confirmation::Disputed) => "these keys differ between its replica and another; run 'quorate verify'",
@@ -405,11 +398,6 @@ impl Node {
     /// Fails while this replica is quarantined, or its state is not loaded. Cheap.
     pub(crate) fn check_not_quarantined(&self) -> Result<(), ReadError> {
         self.0.context.check_not_quarantined().map_err(ReadError::NotReady)
-    }
-
-    /// As [`Self::confirm_permissions`], for a request that a quarantined node serves too.
-    pub(crate) async fn confirm_permissions_in_quarantine(&self, deadline: Instant) -> Result<(), ReadError> {
-        self.0.auth.confirm_permissions(deadline).await
     }
 }
 
@@ -448,7 +436,6 @@ impl Node {
 const ROLLBACK_CHECK_POLL: Duration = Duration::from_millis(10);
 
 /// Backups and off-site writes.
-/// For backup targets and off-site writes.
 impl Node {
     fn archiving(&self) -> Result<&Archiving, String> {
         self.0.context.running(&self.0.archiving)

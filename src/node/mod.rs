@@ -160,7 +160,6 @@ struct Inner {
     archiving: OnceLock<archiving::Archiving>,
     leases: OnceLock<LeaseManager>,
     changes: OnceLock<changes::Changes>,
-    verifier: OnceLock<Arc<verify::Verifier>>,
 }
 
 impl Node {
@@ -186,7 +185,7 @@ impl Node {
         let parts = Inner {
             peer_router: Arc::new(PeerRouter::new(
                 context.clone(),
-                datadir.free_space().clone(),
+                datadir.clone(),
                 compactions.clone(),
                 series.clone(),
             )),
@@ -201,7 +200,6 @@ impl Node {
             archiving: OnceLock::new(),
             leases: OnceLock::new(),
             changes: OnceLock::new(),
-            verifier: OnceLock::new(),
             operator_bootstrap: OperatorBootstrap::new(context.clone(), config.archive.clone()),
             pending_start,
             context,
@@ -256,11 +254,6 @@ impl Node {
     /// Whether this node requires authentication, and that is disabled. It then serves no keys and no hashes of them.
     pub(crate) fn awaits_auth(&self) -> bool {
         self.requires_auth() && !self.users().auth_enabled()
-    }
-
-    /// The responding members that would refuse their clients without authentication, although no operator chose that.
-    pub(crate) async fn members_that_would_lock_out(&self, deadline: Instant) -> Vec<String> {
-        self.0.auth.members_that_would_lock_out(deadline).await
     }
 
     /// Waits until this node has applied the lowest format level at which it serves. Cheap from then on.

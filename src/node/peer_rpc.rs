@@ -19,7 +19,7 @@ use super::cluster::profile::{Introduction, Profile};
 use super::cluster::view::ViewHandler;
 use super::cluster::{description, probes};
 use super::context::Context;
-use super::datadir::FreeSpace;
+use super::datadir::DataDir;
 use super::kv::compaction::ManualCompaction;
 use super::kv::leases::LeaseManager;
 use super::lifecycle::bootstrap::Request;
@@ -48,26 +48,27 @@ pub(super) struct RunningHandlers {
 /// The handler of all peer RPCs.
 pub(super) struct PeerRouter {
     context: Arc<Context>,
-    free_space: FreeSpace,
+    datadir: Arc<DataDir>,
     raft: OnceLock<RunningHandlers>,
     compactions: Arc<ManualCompaction>,
     series: Arc<SeriesExchange>,
     /// Set once Raft runs.
     pub(super) queries: OnceLock<PeerQueries>,
-    verifier: OnceLock<Arc<Verifier>>,
+    /// It answers once [`Self::open`] was called too.
+    pub(super) verifier: OnceLock<Arc<Verifier>>,
     was_called_as_member: AtomicBool,
 }
 
 impl PeerRouter {
     pub(super) fn new(
         context: Arc<Context>,
-        free_space: FreeSpace,
+        datadir: Arc<DataDir>,
         compactions: Arc<ManualCompaction>,
         series: Arc<SeriesExchange>,
     ) -> Self {
         Self {
             context,
-            free_space,
+            datadir,
             raft: OnceLock::new(),
             queries: OnceLock::new(),
             compactions,
@@ -80,11 +81,6 @@ impl PeerRouter {
     /// Whether a Raft message or a probe has arrived before Raft ran. A cluster sends these to its members.
     pub(super) fn was_called_as_member(&self) -> bool {
         self.was_called_as_member.load(Ordering::Relaxed)
-    }
-
-    /// Enables the handler of replica verification. It answers once [`Self::open`] was called too.
-    pub(super) fn set_verifier(&self, verifier: Arc<Verifier>) {
-        let _ = self.verifier.set(verifier);
     }
 
     /// Enables the handlers that need Raft.
@@ -160,7 +156,7 @@ impl PeerRouter {
                 let profile = Profile { resumption, ..self.context.local.profile() };
                 let id = self.context.started().map(RaftNode::id);
                 let added = self.context.started().map_or(0, RaftNode::added_bytes);
-                let reply = probes::echo(&request, self.free_space.report(), auth, &profile, id, added);
+                let reply = probes::echo(&request, self.datadir.disk_report(), auth, &profile, id, added);
                 Box::pin(std::future::ready(reply))
             }
             (Some(MessageType::View), Some(running)) => Box::pin(std::future::ready(running.view.handle(&request))),

@@ -116,7 +116,7 @@ impl Admitter {
         match kind {
             RequestKind::Probe | RequestKind::SignIn => {}
             // Operators must be able to see why a node does not start. Such a node reports nothing about its data.
-            RequestKind::Monitoring if self.context.node.is_starting_or_removed() => {}
+            RequestKind::Monitoring if self.context.node.auth().is_starting_or_removed() => {}
             RequestKind::Bootstrap if self.context.node.bootstrap_status().is_waiting => {
                 if self.context.is_setup_secret(&credentials) {
                     caller.principal = Principal::setup();
@@ -170,7 +170,7 @@ impl Admitter {
             // administrator.
             Box::pin(self.context.node.catch_up(deadline.min(clock::now() + CATCH_UP_TIME))).await;
         }
-        if self.context.node.auth_enabled(deadline).await? {
+        if self.context.node.auth().auth_enabled(deadline).await? {
             self.authenticator.authenticate(caller, credentials, deadline).await?;
             return if kind.requires_admin() {
                 self.context.check_admin(caller)

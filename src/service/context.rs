@@ -90,7 +90,7 @@ impl Context {
     /// find out whether authentication has been enabled.
     pub(super) fn accepts_stale_permissions(&self) -> bool {
         self.etcd.stale_permissions
-            && self.node.has_member_state()
+            && self.node.auth().has_member_state()
             && self.node.applied_users().is_ok_and(|users| users.auth_enabled())
     }
 

@@ -215,7 +215,7 @@ impl LeaseService {
     pub(crate) async fn keep_leases(&self, request: Request<Vec<LeaseId>>) -> Result<Renewals, ServiceError> {
         let Request { caller, deadline, operation: mut leases } = request;
         let mut denial = None;
-        if self.context.node.auth_enabled(deadline).await? {
+        if self.context.node.auth().auth_enabled(deadline).await? {
             let view = self.newest_view(&caller, deadline).await?;
             let users = self.context.node.applied_users()?;
             let mut resumed_at = clock::now();

@@ -99,7 +99,7 @@ impl MaintenanceService {
         request: Request<Option<ScrubSpeed>>,
     ) -> Result<Vec<(NodeId, String, Option<ReplicaStatus>)>, ServiceError> {
         let Request { caller, deadline, operation: start } = request;
-        self.context.node.confirm_permissions_in_quarantine(deadline).await?;
+        self.context.node.auth().confirm_permissions(deadline).await?;
         self.context.check_admin(&caller)?;
         if start.is_some() {
             self.context.check_setup_secret(&caller)?;

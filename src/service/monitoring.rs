@@ -192,12 +192,12 @@ impl MonitoringService {
     }
 
     pub(crate) fn is_starting_or_removed(&self) -> bool {
-        self.context.node.is_starting_or_removed()
+        self.context.node.auth().is_starting_or_removed()
     }
 
     /// With etcd's health checks, fails until a joining member has caught up. Its revision would seem to have gone back.
     pub(crate) fn check_joined(&self) -> Result<(), ServiceError> {
-        if self.context.etcd.health_checks && !self.context.node.has_member_state() {
+        if self.context.etcd.health_checks && !self.context.node.auth().has_member_state() {
             return Err(ReadError::NotReady("it is starting, or has not caught up since it joined".into()).into());
         }
         Ok(())
@@ -343,7 +343,7 @@ impl MonitoringService {
         if !users.auth_enabled() {
             // On a joining node, authentication may only seem disabled, because the node is still replaying old
             // entries.
-            let is_open = self.context.node.has_member_state() && !caller.is_untrusted;
+            let is_open = self.context.node.auth().has_member_state() && !caller.is_untrusted;
             return Ok(if is_open { Visibility::All } else { Visibility::Limited { quotas: BTreeSet::new() } });
         }
         caller.check(&users)?;

@@ -221,7 +221,7 @@ impl UserService {
         }
         self.context.authorize_change(&request.caller, request.deadline).await?;
         if self.context.node.users().auth_enabled() {
-            let members = Box::pin(self.context.node.members_that_would_lock_out(request.deadline)).await;
+            let members = Box::pin(self.context.node.auth().members_that_would_lock_out(request.deadline)).await;
             if !members.is_empty() {
                 return Err(ServiceError::WouldLockOut(members.join(", ")));
             }
@@ -234,7 +234,7 @@ impl UserService {
     pub(crate) async fn sign_in(&self, request: Request<SignIn>) -> Result<NewToken, ServiceError> {
         let Request { mut caller, deadline, operation: SignIn { user, password, ttl_seconds } } = request;
         let ttl = token_ttl(ttl_seconds)?.unwrap_or(SIGN_IN_TTL);
-        if !self.context.node.auth_enabled(deadline).await? {
+        if !self.context.node.auth().auth_enabled(deadline).await? {
             return Err(Denial::Conflict("authentication is disabled, so no sign-in is needed".into()).into());
         }
         let new = NewToken::new(&user, Some(ttl), None, "signed in".to_owned())?;
@@ -318,7 +318,7 @@ impl UserService {
     /// Whether authentication is enabled, by a linearizable read. Needs no permission, because any request reveals it.
     pub(crate) async fn is_auth_enabled(&self, deadline: Instant) -> Result<bool, ServiceError> {
         self.context.node.read(Freshness::default().options(deadline)).await?;
-        Ok(self.context.node.auth_enabled(deadline).await?)
+        Ok(self.context.node.auth().auth_enabled(deadline).await?)
     }
 
     /// A linearizable read of a user's roles, by an administrator or by that user.

@@ -21,7 +21,7 @@ use crate::node::request::{ReadError, UNLOADED};
 use crate::raft::{BarrierError, RaftNode};
 
 /// Reads and changes users, and tracks whether authentication is enabled.
-pub(super) struct AuthState {
+pub(crate) struct AuthState {
     context: Arc<Context>,
     prober: Arc<Prober>,
     /// Whether the node has caught up since it started, or has found that no quorum is there to catch up with.
@@ -33,8 +33,8 @@ impl AuthState {
         Self { context, prober, confirmed: latest_value::Sender::new(false) }
     }
 
-    /// See [`Node::members_that_would_lock_out`](super::Node::members_that_would_lock_out).
-    pub(super) async fn members_that_would_lock_out(&self, deadline: Instant) -> Vec<String> {
+    /// The responding members that would refuse their clients without authentication, although no operator chose that.
+    pub(crate) async fn members_that_would_lock_out(&self, deadline: Instant) -> Vec<String> {
         let Some(raft) = self.context.started() else { return Vec::new() };
         // Fresh replies, because the operator may just have restarted the members with the setting.
         let replies = self.prober.probe_all(raft, Some(deadline)).await;
@@ -112,7 +112,7 @@ impl AuthState {
     }
 
     /// Whether the node is starting, joining or removed, and has no sign that authentication is enabled.
-    pub(in crate::node) fn is_starting_or_removed(&self) -> bool {
+    pub(crate) fn is_starting_or_removed(&self) -> bool {
         matches!(self.auth_status(), AuthStatus::Unknown(Uncertainty::NotRunning | Uncertainty::CatchingUp))
     }
 
@@ -121,13 +121,13 @@ impl AuthState {
     }
 
     /// Whether the node has caught up at least to the point where it became a member.
-    pub(in crate::node) fn has_member_state(&self) -> bool {
+    pub(crate) fn has_member_state(&self) -> bool {
         let loaded = self.context.started().filter(|raft| !raft.integrity().is_unloaded());
         loaded.is_some_and(|raft| self.is_auth_confirmed(raft) || has_joined(raft))
     }
 
     /// Whether authentication is enabled. Waits until `deadline` at most if the node is about to find out.
-    pub(in crate::node) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
+    pub(crate) async fn auth_enabled(&self, deadline: Instant) -> Result<bool, ReadError> {
         let status = match self.auth_status() {
             AuthStatus::Unknown(Uncertainty::CatchingUp | Uncertainty::EnabledElsewhere) => {
                 Box::pin(self.await_auth_status(deadline)).await
@@ -201,7 +201,7 @@ impl AuthState {
     }
 
     /// As [`Self::check_permissions_current`], but first tries to catch up, for one election timeout at most.
-    pub(in crate::node) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
+    pub(crate) async fn confirm_permissions(&self, deadline: Instant) -> Result<(), ReadError> {
         if self.check_permissions_current().is_ok() {
             return Ok(());
         }

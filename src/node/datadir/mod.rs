@@ -21,7 +21,6 @@ pub(super) mod swap;
 pub(super) mod unlocking;
 
 use std::path::Path;
-use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
@@ -35,39 +34,26 @@ use crate::storage::open_value_files_max;
 /// What a running node tracks about its data directory.
 pub(super) struct DataDir {
     open_files: Mutex<OpenFiles>,
-    free_space: FreeSpace,
+    gauge: Mutex<DiskGauge>,
 }
 
 impl Default for DataDir {
     fn default() -> Self {
-        Self { open_files: Mutex::new(OpenFiles::at_startup()), free_space: FreeSpace::default() }
+        Self { open_files: Mutex::new(OpenFiles::at_startup()), gauge: Mutex::default() }
     }
 }
 
 impl DataDir {
-    pub(super) fn free_space(&self) -> &FreeSpace {
-        &self.free_space
+    /// What this node reports about its disks to other members, also before Raft runs.
+    pub(super) fn disk_report(&self) -> DiskReport {
+        self.gauge.lock().report()
     }
 
     /// Adjusts the reserved file descriptors to the log and the membership, and follows Raft's measurements of the
     /// disk.
     pub(super) fn refresh(&self, raft: &RaftNode) {
         self.open_files.lock().reserve(raft.log_files().len(), raft.roster().members.len().saturating_sub(1));
-        self.free_space.follow(raft.disk());
-    }
-}
-
-/// What this node reports about its disks to other members, also before Raft runs. Clones share the value.
-#[derive(Debug, Clone, Default)]
-pub(in crate::node) struct FreeSpace(Arc<Mutex<DiskGauge>>);
-
-impl FreeSpace {
-    fn follow(&self, gauge: &DiskGauge) {
-        self.0.lock().clone_from(gauge);
-    }
-
-    pub(in crate::node) fn report(&self) -> DiskReport {
-        self.0.lock().report()
+        self.gauge.lock().clone_from(raft.disk());
     }
 }
 

@@ -199,11 +199,12 @@ impl Startup<'_> {
         let config = self.config.raft.fitted_to_disk();
         let metrics = metrics.clone();
         let fatal = self.context.fatal.clone();
-        let serving = self.raft_runtime.map(|_| tokio::runtime::Handle::current());
+        let raft_runtime = self.context.options.raft_runtime.as_ref();
+        let serving = raft_runtime.map(|_| tokio::runtime::Handle::current());
         // Raft's tasks run on the runtime that opens it.
         let opening = Box::pin(async move { RaftNode::open(serving, &config, raft_identity, &metrics, fatal).await });
         let ended = || OpenError::Io(io::Error::other("Raft's thread failed during the start; see the log"));
-        let raft = match self.raft_runtime {
+        let raft = match raft_runtime {
             Some(runtime) => run_on(runtime, opening).await.ok_or_else(ended)??,
             None => opening.await?,
         };

@@ -25,7 +25,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use tokio::runtime::Handle;
 
 use super::context::Context;
 use super::lifecycle::bootstrap::{self, BootstrapError, FirstMembers};
@@ -40,8 +39,6 @@ type FirstMembership = BTreeMap<NodeId, Member>;
 pub(super) struct Startup<'a> {
     pub(super) context: &'a Arc<Context>,
     pub(super) config: &'a NodeConfig,
-    /// Where Raft runs; `None` for the caller's runtime.
-    pub(super) raft_runtime: Option<&'a Handle>,
 }
 
 impl Startup<'_> {

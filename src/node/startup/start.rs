@@ -81,7 +81,7 @@ impl Node {
     /// [`StartError`].
     pub async fn start(&self, config: &NodeConfig, metrics: &Metrics) -> Result<(), StartError> {
         let context = &self.0.context;
-        let startup = Startup { context, config, raft_runtime: context.options.raft_runtime.as_ref() };
+        let startup = Startup { context, config };
         Box::pin(startup.refuse_outdated_quorum()).await?;
         quarantine::remove_quarantined_state(&context.tasks, &config.data_dir);
         let peers = &context.search.settings.peers;
@@ -147,8 +147,7 @@ impl Node {
         let name = &config.member.name;
         let bandwidth = config.raft.catchup_bytes_per_second;
         let open = || Verifier::open(settings, name, &config.data_dir, bandwidth, peers, metrics);
-        let verifier = parts.verifier.get_or_init(open);
-        parts.peer_router.set_verifier(verifier.clone());
+        parts.peer_router.verifier.get_or_init(open);
     }
 
     /// Creates the parts that need Raft, and enables their peer RPCs.
@@ -231,7 +230,7 @@ impl Node {
         parts.changes.get_or_init(|| {
             Changes::start(tasks, raft, context.options.watch_cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT))
         });
-        let verifier = parts.verifier.get().expect("the verifier is opened first");
+        let verifier = parts.peer_router.verifier.get().expect("the verifier is opened first");
         verifier.spawn(tasks, parts.alarms.clone(), self.new_transfers(raft));
         let monitor = Monitor {
             transfers: self.new_transfers(raft),
@@ -303,7 +302,7 @@ mod tests {
         let node = open(&config).unwrap();
         let identity = Identity { cluster: ClusterId::new(7), id: NodeId::new(id), name: "n1".into(), has_log: false };
         node.0.context.local.adopt(identity).unwrap();
-        let startup = Startup { context: &node.0.context, config: &config, raft_runtime: None };
+        let startup = Startup { context: &node.0.context, config: &config };
         assert!(startup.create_log().await.unwrap().has_log);
         config
     }

@@ -123,11 +123,8 @@ struct Exchange<'a> {
 impl Drop for Exchange<'_> {
     fn drop(&mut self) {
         let Self { api, route, call, request } = self;
-        api.service().finish(
-            &call.caller,
-            request,
-            &HttpOutcome { api, route: *route, call, status: None, failure: None },
-        );
+        let outcome = HttpOutcome { api, route: *route, call, status: None, failure: None };
+        api.service().finish(&call.caller, request, &outcome);
     }
 }
 

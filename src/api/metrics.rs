@@ -63,11 +63,8 @@ impl ApiMetrics {
         let requests = Family::default();
         registry.register("requests", "completed requests, by route, method and status", requests.clone());
         let durations: Family<OneLabel, Histogram> = Family::new_with_constructor(|| Histogram::new(REQUEST_BUCKETS));
-        registry.register(
-            "request_duration_seconds",
-            "time from receiving the request headers to the response",
-            durations.clone(),
-        );
+        let help = "time from receiving the request headers to the response";
+        registry.register("request_duration_seconds", help, durations.clone());
         let rejected: Family<OneLabel, Counter> = Family::default();
         registry.register("connections_rejected", "connections closed by a limit, by reason", rejected.clone());
         let bytes: Family<OneLabel, Gauge> = Family::default();

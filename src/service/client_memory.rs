@@ -7,7 +7,6 @@ use prometheus_client::metrics::gauge::Gauge;
 
 use super::overload::{Limiter, OverloadReason, Permit};
 use crate::net::GaugeGuard;
-use crate::node::Node;
 use crate::types::Selector;
 
 /// The share of a node whose program sets none: that of the largest default budget.
@@ -43,11 +42,7 @@ pub(super) struct WatchPermit {
 }
 
 impl ClientMemory {
-    pub(super) fn of_node(bytes_max: usize, node: Node) -> Self {
-        Self::new(bytes_max, move || node.lease_count())
-    }
-
-    fn new(bytes_max: usize, lease_count: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
+    pub(super) fn new(bytes_max: usize, lease_count: impl Fn() -> u64 + Send + Sync + 'static) -> Self {
         Self {
             bytes_max,
             connections: crate::net::Limiter::new(usize::MAX, ()),

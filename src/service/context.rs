@@ -46,8 +46,9 @@ impl Context {
         etcd: EtcdConfig,
         setup: Option<SetupSecret>,
     ) -> Self {
+        let leases = node.clone();
         Self {
-            client_memory: ClientMemory::of_node(client_memory_bytes, node.clone()),
+            client_memory: ClientMemory::new(client_memory_bytes, move || leases.lease_count()),
             node,
             admission: Admission::new(limits),
             point_reads: PointReads::new(),

@@ -68,6 +68,7 @@ impl EtcdConfig {
         self.bcrypt_cost.unwrap_or(Self::BCRYPT_COST)
     }
 
+    /// This limit and the following are this member's. `apply` knows only their ceilings, so members may differ in them.
     pub(crate) fn txn_ops_limit(&self) -> usize {
         self.txn_ops_max.unwrap_or(ETCD_TXN_OPERATIONS_DEFAULT).min(TXN_OPERATIONS_CEILING)
     }

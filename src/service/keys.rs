@@ -23,7 +23,7 @@ use crate::telemetry::stages::{self, Stage};
 use crate::types::{Key, KeyRange, LeaseId, Revision};
 use queries::read_error;
 
-mod delete;
+pub(super) mod delete;
 pub(super) mod queries;
 pub(super) mod undo;
 

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::context::Context;
 use super::keys::KeyService;
+use super::keys::delete::Deletion;
 use super::{Caller, Freshness, Request, ServiceError, TIMEOUT_MAX, Write};
 use crate::clock::{self, Instant};
 use crate::host;
@@ -317,12 +318,12 @@ impl LeaseService {
         request: Request<LeaseId>,
         idempotency_key: Option<RequestId>,
         has_client_deadline: bool,
-    ) -> Result<Revocation, ServiceError> {
+    ) -> Result<Deletion, ServiceError> {
         let Request { caller, deadline, operation: lease } = request;
         let txn = Txn { success: vec![TxnOp::Revoke { lease }], ..Txn::default() };
         let operation = Write { txn, bytes: 0, offsite: false, idempotency_key: idempotency_key.clone() };
         let mut reply = self.keys.write(Request { caller: caller.clone(), deadline, operation }).await?;
-        let mut revocation = Revocation::default();
+        let mut revocation = Deletion::default();
         let mut part = 0_u64;
         let latest = self.context.deadline(Some(TIMEOUT_MAX));
         while revocation.add(&reply) {
@@ -391,16 +392,8 @@ pub(crate) struct ListedLease {
     pub(crate) more_keys: bool,
 }
 
-/// What a revocation did.
-#[derive(Debug, Default)]
-pub(crate) struct Revocation {
-    /// The keys that this request deleted. Beyond the first command, the leader may delete some by itself.
-    pub(crate) deleted: u64,
-    pub(crate) revision: Revision,
-}
-
-impl Revocation {
-    /// Adds the reply to one command, and returns whether keys may remain.
+impl Deletion {
+    /// Adds the reply to one command of a revocation, and returns whether keys may remain.
     fn add(&mut self, reply: &TxnReply) -> bool {
         self.revision = reply.revision;
         let [OpReply::Revoked { deleted, more }] = reply.responses[..] else { return true };

@@ -75,12 +75,8 @@ impl QuotaService {
             let why = "limit_bytes is 0, which would allow nothing; it must be 1 at least, and DELETE removes a quota";
             return Err(Denial::Invalid(why.into()).into());
         }
-        Ok(self
-            .context
-            .authorize_change(&caller, deadline)
-            .await?
-            .set_quota(prefix, limit_bytes, force, deadline)
-            .await?)
+        let node = self.context.authorize_change(&caller, deadline).await?;
+        Ok(node.set_quota(prefix, limit_bytes, force, deadline).await?)
     }
 
     /// Removes the quota of a prefix, and returns it.

@@ -221,10 +221,10 @@ impl SyncService {
     }
 
     fn status_of(&self, name: &str, mirror: &Mirror) -> SyncStatus {
-        let seen = self.context.node.syncs().source_status(name);
-        let reached = self.context.node.syncs().synced_revision(name, mirror);
-        let failed_switch =
-            self.context.node.syncs().failed_switch(name).or_else(|| self.context.node.syncs().pause_reason(name));
+        let syncs = self.context.node.syncs();
+        let seen = syncs.source_status(name);
+        let reached = syncs.synced_revision(name, mirror);
+        let failed_switch = syncs.failed_switch(name).or_else(|| syncs.pause_reason(name));
         SyncStatus { name: name.to_owned(), mirror: mirror.clone(), seen, reached, failed_switch, lost_leases: false }
     }
 }

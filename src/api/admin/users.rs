@@ -218,10 +218,8 @@ pub(in crate::api) async fn delete_user(api: &Api, call: &Call) -> Result<Respon
 pub(in crate::api) async fn list_roles(api: &Api, call: &Call) -> Result<Response, Failure> {
     call.query(&[])?;
     let roles = api.service().users.roles(call.request(api, ())?).await?;
-    json(
-        StatusCode::OK,
-        &RoleDetailsReply { roles: roles.iter().map(|(name, grants)| RoleDetails::new(name, grants)).collect() },
-    )
+    let roles = roles.iter().map(|(name, grants)| RoleDetails::new(name, grants)).collect();
+    json(StatusCode::OK, &RoleDetailsReply { roles })
 }
 
 /// Get a role
@@ -252,11 +250,8 @@ pub(in crate::api) async fn put_role(api: &Api, call: &Call, body: Body) -> Resu
     let rights: RoleRights =
         body::object(&buffered.bytes, "{\"rights\": [{\"right\": \"read\", \"prefix\": \"config/\"}]}")?;
     let name: &str = &role_name(call)?;
-    let grants = rights.into_grants();
-    json(
-        StatusCode::OK,
-        &RoleDetails::new(name, &api.service().users.set_role(call.request(api, (name, grants))?).await?),
-    )
+    let grants = api.service().users.set_role(call.request(api, (name, rights.into_grants()))?).await?;
+    json(StatusCode::OK, &RoleDetails::new(name, &grants))
 }
 
 /// Grant and revoke permissions of a role

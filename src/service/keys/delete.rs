@@ -18,8 +18,10 @@ const PART_KEYS: usize = 10_000;
 /// The pause before a part that was not proposed is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
-/// What a delete did.
+/// The result of deleting a range, or of revoking a lease.
+#[derive(Default)]
 pub(crate) struct Deletion {
+    /// The keys that this request deleted. The leader may delete some more keys of a lease by itself.
     pub(crate) deleted: u64,
     pub(crate) revision: Revision,
 }

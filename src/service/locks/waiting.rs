@@ -157,11 +157,8 @@ impl LockService {
             let compares =
                 vec![created_at(&own.key, own.token), created_at(&earlier.key, earlier.meta.create_revision)];
             let success = vec![TxnOp::Delete { selector: Selector::Key(own.key.clone()) }];
-            if self
-                .write_txn(&Caller::SYSTEM, Txn { compares, success, failure: Vec::new() }, deadline)
-                .await?
-                .succeeded
-            {
+            let txn = Txn { compares, success, failure: Vec::new() };
+            if self.write_txn(&Caller::SYSTEM, txn, deadline).await?.succeeded {
                 break;
             }
         }

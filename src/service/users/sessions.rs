@@ -136,11 +136,8 @@ impl UserService {
             let mut secret = [0; 32];
             Argon2::default().hash_password_into(password.as_bytes(), salt.as_bytes(), &mut secret).map(|()| secret)
         };
-        let secret = self
-            .authenticator
-            .compute_hash(derive)
-            .await?
-            .map_err(|error| ServiceError::Internal(error.to_string()))?;
+        let secret = self.authenticator.compute_hash(derive).await?;
+        let secret = secret.map_err(|error| ServiceError::Internal(error.to_string()))?;
         Ok(derived.insert((id.to_owned(), URL_SAFE_NO_PAD.encode(secret))).1.clone())
     }
 }

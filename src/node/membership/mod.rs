@@ -36,8 +36,8 @@ use self::admission::Requester;
 use self::conflict::other_cluster;
 pub use self::joining::Join;
 pub(super) use self::joining::{JoinError, join, join_once};
+use self::plan::Plan;
 pub use self::plan::{Change, MEMBERS_MAX, MemberPatch, MemberRef, NewMember, Quorums, ZoneQuorum};
-use self::plan::{Plan, Refusal};
 pub use self::steps::{MemberPolicy, VOTERS_MIN_DEFAULT};
 use super::cluster::leader_transfer::Transfers;
 use super::context::{Context, Unreached};
@@ -117,16 +117,6 @@ pub enum MemberError {
     /// The node that received the request is not the leader.
     #[error("the node that received the request is not the leader")]
     NotLeader,
-}
-
-impl From<Refusal> for MemberError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::UnknownMember { id, members } => Self::UnknownMember { id, members },
-            Refusal::Conflict(why) => Self::Conflict(why),
-            Refusal::WouldLoseQuorum(why) => Self::WouldLoseQuorum(why),
-        }
-    }
 }
 
 impl From<ChangeError> for MemberError {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::MemberError;
 use crate::raft::{FormerMembers, Roster};
 use crate::types::{DesiredRole, FormerMember, Member, NodeId};
 
@@ -115,22 +116,11 @@ pub(super) struct Plan {
     pub(super) final_members: BTreeSet<NodeId>,
 }
 
-/// Why a change is not made.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refusal {
-    #[error("there is no member {id}; the members are {members}")]
-    UnknownMember { id: NodeId, members: String },
-    #[error("{0}")]
-    Conflict(String),
-    #[error("{0}")]
-    WouldLoseQuorum(String),
-}
-
 impl Plan {
     /// Plans any change other than [`Change::Add`].
-    pub(super) fn of(change: &Change, roster: &Roster) -> Result<Self, Refusal> {
+    pub(super) fn of(change: &Change, roster: &Roster) -> Result<Self, MemberError> {
         match change {
-            Change::Add(_) => Err(Refusal::Conflict("a new member needs an id first".into())),
+            Change::Add(_) => Err(MemberError::Conflict("a new member needs an id first".into())),
             Change::Update(id, patch) => update(roster, *id, patch),
             Change::Remove(id) => remove(roster, *id),
         }
@@ -143,13 +133,13 @@ impl Plan {
         id: NodeId,
         member: Member,
         earlier: &BTreeSet<NodeId>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, MemberError> {
         check_member_limit(roster)?;
         check_unique(roster, id, &member, earlier)?;
         if let DesiredRole::Vote { replaces: Some(old) } = member.wish {
             let old = find(roster, old)?;
             if old.wish == DesiredRole::Leave {
-                return Err(Refusal::Conflict(format!("{} is leaving already", old.name)));
+                return Err(MemberError::Conflict(format!("{} is leaving already", old.name)));
             }
         }
         let mut members = roster.members.clone();
@@ -172,7 +162,7 @@ impl Plan {
     }
 
     /// Gives an unstarted member the name and addresses of its node.
-    pub(super) fn starting(roster: &Roster, id: NodeId, member: Member) -> Result<Self, Refusal> {
+    pub(super) fn starting(roster: &Roster, id: NodeId, member: Member) -> Result<Self, MemberError> {
         check_unique(roster, id, &member, &BTreeSet::new())?;
         let mut members = roster.members.clone();
         members.insert(id, member);
@@ -185,12 +175,12 @@ impl Plan {
     }
 
     /// Plans a request to add a node that is a member already: it gets the requested role and attributes.
-    pub(super) fn re_adding(roster: &Roster, id: NodeId, new: &NewMember) -> Result<Self, Refusal> {
+    pub(super) fn re_adding(roster: &Roster, id: NodeId, new: &NewMember) -> Result<Self, MemberError> {
         let NewMember { client_url, zone, priority, .. } = new.clone();
         let votes = new.votes.then_some(true);
         let plan = update(roster, id, &MemberPatch { votes, client_url, zone, priority, ..MemberPatch::default() })?;
         if find(roster, id)?.wish == DesiredRole::Leave {
-            return Err(Refusal::Conflict(format!(
+            return Err(MemberError::Conflict(format!(
                 "{} is being removed; add it again once the removal has finished",
                 new.name
             )));
@@ -245,14 +235,14 @@ impl Plan {
     }
 
     /// Refuses a plan after which no quorum would be reachable.
-    pub(super) fn check_quorum(&self, roster: &Roster, reachable: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+    pub(super) fn check_quorum(&self, roster: &Roster, reachable: &BTreeSet<NodeId>) -> Result<(), MemberError> {
         for voters in [&self.voters, &self.final_voters] {
             let there = voters.intersection(reachable).count();
             let needed = majority(voters.len());
             if *voters != roster.voters && there < needed {
                 let missing =
                     voters.difference(reachable).map(|id| self.members.get(id).map_or("the witness", |one| &one.name));
-                return Err(Refusal::WouldLoseQuorum(format!(
+                return Err(MemberError::WouldLoseQuorum(format!(
                     "{} voters would be left, of which {needed} must agree, but only {there} of them can be reached \
                      (not {}); nothing was changed. Bring those back or remove them first, or force it",
                     voters.len(),
@@ -264,10 +254,12 @@ impl Plan {
     }
 }
 
-fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refusal> {
+fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, MemberError> {
     let mut member = find(roster, id)?.clone();
     if member.is_unstarted() && patch.name.is_some() {
-        return Err(Refusal::Conflict(format!("member {id} is unstarted; it gets the name of the node that joins")));
+        return Err(MemberError::Conflict(format!(
+            "member {id} is unstarted; it gets the name of the node that joins"
+        )));
     }
     let mut members = roster.members.clone();
     let mut voters = roster.voters.clone();
@@ -284,7 +276,7 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
     member.priority = patch.priority.unwrap_or(member.priority);
     if let Some(votes) = patch.votes {
         if member.wish == DesiredRole::Leave {
-            return Err(Refusal::Conflict(format!("{} is being removed; its role can't be changed", member.name)));
+            return Err(MemberError::Conflict(format!("{} is being removed; its role can't be changed", member.name)));
         }
         member.wish = match (votes, voters.contains(&id)) {
             (true, true) => DesiredRole::Stay,
@@ -304,7 +296,7 @@ fn update(roster: &Roster, id: NodeId, patch: &MemberPatch) -> Result<Plan, Refu
     Ok(Plan::with(members, voters))
 }
 
-fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
+fn remove(roster: &Roster, id: NodeId) -> Result<Plan, MemberError> {
     let mut members = roster.members.clone();
     let mut voters = roster.voters.clone();
     if voters.remove(&id) && !members.contains_key(&id) {
@@ -326,9 +318,9 @@ fn remove(roster: &Roster, id: NodeId) -> Result<Plan, Refusal> {
     Ok(Plan::with(members, voters))
 }
 
-fn check_voter_remains(roster: &Roster, voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), Refusal> {
+fn check_voter_remains(roster: &Roster, voters: &BTreeSet<NodeId>, member: &Member) -> Result<(), MemberError> {
     if !voters.iter().any(|id| roster.members.contains_key(id)) {
-        return Err(Refusal::WouldLoseQuorum(format!(
+        return Err(MemberError::WouldLoseQuorum(format!(
             "{} is the only voter, and a cluster needs at least one. Add another voter first",
             member.name
         )));
@@ -336,42 +328,42 @@ fn check_voter_remains(roster: &Roster, voters: &BTreeSet<NodeId>, member: &Memb
     Ok(())
 }
 
-fn check_member_limit(roster: &Roster) -> Result<(), Refusal> {
+fn check_member_limit(roster: &Roster) -> Result<(), MemberError> {
     if roster.members.len() >= MEMBERS_MAX {
         let count = roster.members.len();
-        return Err(Refusal::Conflict(format!("there are {count} members already; the limit is {MEMBERS_MAX}")));
+        return Err(MemberError::Conflict(format!("there are {count} members already; the limit is {MEMBERS_MAX}")));
     }
     Ok(())
 }
 
 /// Checks that a new or changed name is unique, and that the address of a new member is. The node's own `earlier` ids
 /// do not count. A member that moves may take another's address: it has responded there, so the other one has left it.
-fn check_unique(roster: &Roster, id: NodeId, member: &Member, earlier: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+fn check_unique(roster: &Roster, id: NodeId, member: &Member, earlier: &BTreeSet<NodeId>) -> Result<(), MemberError> {
     let was = roster.members.get(&id);
     let renamed = was.is_none_or(|was| was.name != member.name);
     for (other, theirs) in roster.members.iter().filter(|(other, _)| **other != id && !earlier.contains(other)) {
         if renamed && theirs.name == member.name {
             let name = &member.name;
-            return Err(Refusal::Conflict(format!("{name} is the name of member {other} already; choose another")));
+            return Err(MemberError::Conflict(format!("{name} is the name of member {other} already; choose another")));
         }
         if was.is_none_or(Member::is_unstarted) && theirs.peer_addr == member.peer_addr {
             let address = &member.peer_addr;
             let name = &theirs.name;
-            return Err(Refusal::Conflict(format!("{address} is the address of {name} (member {other}) already")));
+            return Err(MemberError::Conflict(format!("{address} is the address of {name} (member {other}) already")));
         }
     }
     Ok(())
 }
 
-fn find(roster: &Roster, id: NodeId) -> Result<&Member, Refusal> {
+fn find(roster: &Roster, id: NodeId) -> Result<&Member, MemberError> {
     roster.members.get(&id).ok_or_else(|| {
         let members = roster.members.iter().map(|(id, member)| format!("{id} ({})", member.name));
-        Refusal::UnknownMember { id, members: members.collect::<Vec<_>>().join(", ") }
+        MemberError::UnknownMember { id, members: members.collect::<Vec<_>>().join(", ") }
     })
 }
 
 /// The id of the referenced member.
-pub(super) fn resolve(roster: &Roster, reference: &MemberRef) -> Result<NodeId, Refusal> {
+pub(super) fn resolve(roster: &Roster, reference: &MemberRef) -> Result<NodeId, MemberError> {
     match reference {
         MemberRef::Id(id) => find(roster, *id).map(|_| *id),
         MemberRef::Name(name) => {
@@ -379,10 +371,10 @@ pub(super) fn resolve(roster: &Roster, reference: &MemberRef) -> Result<NodeId, 
             let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
             match found[..] {
                 [(id, _)] => Ok(*id),
-                [] => Err(Refusal::Conflict(format!(
+                [] => Err(MemberError::Conflict(format!(
                     "there is no member {name} to replace; the members are {names}. Correct or remove --replaces"
                 ))),
-                _ => Err(Refusal::Conflict(format!("{name} is rejoining as a new member; remove it first"))),
+                _ => Err(MemberError::Conflict(format!("{name} is rejoining as a new member; remove it first"))),
             }
         }
     }
@@ -429,7 +421,7 @@ pub(super) fn entry_to_resume<'a>(
     roster: &'a Roster,
     new: &NewMember,
     earlier: &BTreeSet<NodeId>,
-) -> Result<Option<(NodeId, &'a Member)>, Refusal> {
+) -> Result<Option<(NodeId, &'a Member)>, MemberError> {
     if earlier.is_empty() && new.is_rejoining() {
         return Err(not_a_member(roster, new));
     }
@@ -440,7 +432,9 @@ pub(super) fn entry_to_resume<'a>(
     match was.wish {
         DesiredRole::Leave if new.is_rejoining() => {
             let name = &was.name;
-            Err(Refusal::Conflict(format!("{name} is being removed; it can only rejoin if it is started with --join")))
+            Err(MemberError::Conflict(format!(
+                "{name} is being removed; it can only rejoin if it is started with --join"
+            )))
         }
         DesiredRole::Leave => Ok(None),
         DesiredRole::Stay | DesiredRole::Vote { .. } => Ok(Some((*id, was))),
@@ -448,14 +442,14 @@ pub(super) fn entry_to_resume<'a>(
 }
 
 /// The refusal for a node that asks to rejoin, but whose name is not in the membership.
-fn not_a_member(roster: &Roster, new: &NewMember) -> Refusal {
+fn not_a_member(roster: &Roster, new: &NewMember) -> MemberError {
     let NewMember { name, peer_addr, .. } = new;
     if let Some(renamed) = roster.members.values().find(|member| member.peer_addr == *peer_addr) {
         let now = &renamed.name;
-        return Refusal::Conflict(format!("the member at {peer_addr} is called {now}; start it with --name {now}"));
+        return MemberError::Conflict(format!("the member at {peer_addr} is called {now}; start it with --name {now}"));
     }
     let names = roster.members.values().map(|member| member.name.as_str()).collect::<Vec<_>>().join(", ");
-    Refusal::Conflict(format!(
+    MemberError::Conflict(format!(
         "{name} is no longer a member, so it does not rejoin automatically; to add it again, start it with --join and \
          an empty directory, and see its log. In etcd mode, first run 'etcdctl member add' for {peer_addr}. The \
          members are {names}"

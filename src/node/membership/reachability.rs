@@ -83,8 +83,7 @@ impl Membership {
             Err(_) if options.force => Ok(reachable),
             // This node was just elected, and may not have heard from all members yet. The caller retries.
             Err(_) if self.leads_for() < self.peers.timers.leader_silence() => Err(MemberError::NotLeader),
-            Err(refusal) => Err(refusal.into()),
-            Ok(()) => Ok(reachable),
+            checked => checked.map(|()| reachable),
         }
     }
 }

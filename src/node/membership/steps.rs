@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::plan::{Change, Plan, Refusal};
+use super::plan::{Change, Plan};
 use crate::raft::Roster;
 use crate::types::{DesiredRole, FormerMember, LogPosition, Member, NodeId};
 
@@ -182,7 +182,7 @@ fn remove_unreachable(roster: &Roster, view: &LeaderView, policy: &MemberPolicy)
     let silent =
         |id: &&NodeId| **id != view.me && !view.progress(**id).reachable && view.progress(**id).silent >= limit;
     roster.members.keys().filter(silent).find_map(|id| {
-        let plan: Result<Plan, Refusal> = Plan::of(&Change::Remove(*id), roster);
+        let plan = Plan::of(&Change::Remove(*id), roster);
         let mut plan = plan.ok().filter(|plan| plan.check_quorum(roster, &view.reachable()).is_ok())?;
         // With a witness, the silent voters may be the other site, which must be able to return.
         let has_witness = roster.voters.iter().any(|id| !roster.members.contains_key(id));

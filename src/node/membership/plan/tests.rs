@@ -73,7 +73,7 @@ fn a_replacement_takes_the_old_members_vote_in_the_final_membership() {
     let nobody = Member { wish: DesiredRole::Vote { replaces: Some(id(7)) }, ..member(9) };
     let refused =
         Plan::adding(&later, id(8), Member { name: "x".into(), peer_addr: "x:1".into(), ..nobody }, &BTreeSet::new());
-    assert!(matches!(refused, Err(Refusal::UnknownMember { .. })), "{refused:?}");
+    assert!(matches!(refused, Err(MemberError::UnknownMember { .. })), "{refused:?}");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn adding_an_existing_member_gives_it_the_requested_role() {
     assert!(gone.changes_nothing(&roster), "it was replaced before");
     let leaving = Plan::of(&Change::Remove(id(4)), &roster).unwrap();
     let later = Roster { members: leaving.members, ..roster };
-    assert!(matches!(Plan::re_adding(&later, id(4), &request(false, None)), Err(Refusal::Conflict(_))));
+    assert!(matches!(Plan::re_adding(&later, id(4), &request(false, None)), Err(MemberError::Conflict(_))));
 }
 
 #[test]
@@ -134,7 +134,7 @@ fn the_last_voter_cannot_be_removed_even_with_force() {
         let refused = Plan::of(&change, &roster).unwrap_err();
         assert_eq!(
             refused,
-            Refusal::WouldLoseQuorum(
+            MemberError::WouldLoseQuorum(
                 "n1 is the only voter, and a cluster needs at least one. Add another voter first".into()
             )
         );
@@ -146,7 +146,7 @@ fn a_change_that_leaves_too_few_reachable_voters_is_refused_with_the_counts() {
     let roster = roster(&[1, 2, 3], &[1, 2, 3]);
     // Member 3 is down. Removing 2 would leave 1 and 3, and a quorum would need both.
     let plan = Plan::of(&Change::Remove(id(2)), &roster).unwrap();
-    let Err(Refusal::WouldLoseQuorum(why)) = plan.check_quorum(&roster, &ids(&[1, 2])) else { panic!() };
+    let Err(MemberError::WouldLoseQuorum(why)) = plan.check_quorum(&roster, &ids(&[1, 2])) else { panic!() };
     assert!(
         why.starts_with("2 voters would be left, of which 2 must agree, but only 1 of them can be reached (not n3)"),
         "{why}"
@@ -163,7 +163,7 @@ fn a_change_that_leaves_too_few_reachable_voters_is_refused_with_the_counts() {
 fn names_and_addresses_are_unique_and_the_number_of_members_is_limited() {
     let roster = roster(&[1, 2], &[1, 2]);
     let refused = |member| match Plan::adding(&roster, id(9), member, &BTreeSet::new()) {
-        Err(Refusal::Conflict(why)) => why,
+        Err(MemberError::Conflict(why)) => why,
         other => panic!("{other:?}"),
     };
     let named = Member { name: "n1".into(), ..member(9) };
@@ -171,10 +171,10 @@ fn names_and_addresses_are_unique_and_the_number_of_members_is_limited() {
     let placed = Member { peer_addr: "h2:7481".into(), ..member(9) };
     assert_eq!(refused(placed), "h2:7481 is the address of n2 (member 2) already");
     let patch = MemberPatch { name: Some("n2".into()), ..MemberPatch::default() };
-    assert!(matches!(Plan::of(&Change::Update(id(1), patch), &roster), Err(Refusal::Conflict(_))));
+    assert!(matches!(Plan::of(&Change::Update(id(1), patch), &roster), Err(MemberError::Conflict(_))));
     let full: Vec<u64> = (1..=MEMBERS_MAX as u64).collect();
     let full = Roster { members: full.iter().map(|number| (id(*number), member(*number))).collect(), ..roster };
-    assert!(matches!(Plan::adding(&full, id(999), member(999), &BTreeSet::new()), Err(Refusal::Conflict(_))));
+    assert!(matches!(Plan::adding(&full, id(999), member(999), &BTreeSet::new()), Err(MemberError::Conflict(_))));
 }
 
 #[test]
@@ -188,7 +188,7 @@ fn a_leaving_member_cannot_be_promoted() {
     let roster = roster(&[1, 2, 3], &[1, 2]);
     let leaving = Plan::of(&Change::Remove(id(3)), &roster).unwrap();
     let later = Roster { members: leaving.members, ..roster };
-    assert!(matches!(Plan::of(&Change::Update(id(3), votes(true)), &later), Err(Refusal::Conflict(_))));
+    assert!(matches!(Plan::of(&Change::Update(id(3), votes(true)), &later), Err(MemberError::Conflict(_))));
 }
 
 #[test]
@@ -243,7 +243,7 @@ fn returning(votes: bool) -> NewMember {
 }
 
 /// Plans the rejoin of member 3 under the id `number`.
-fn returned(roster: &Roster, number: u64, new: &NewMember) -> Result<Plan, Refusal> {
+fn returned(roster: &Roster, number: u64, new: &NewMember) -> Result<Plan, MemberError> {
     let earlier = former_ids(roster, new);
     let wish = match entry_to_resume(roster, new, &earlier)? {
         Some(entry) => rejoin_role(roster, entry),

@@ -168,9 +168,13 @@ pub(super) trait PeerRequest: Serialize + DeserializeOwned {
     const TYPE: MessageType;
     type Address: Address;
     type Response: Serialize + DeserializeOwned;
-
     /// Votes use [`Channel::Control`], so a request that waits for an election or for the disk needs another channel.
-    fn channel(&self) -> Channel;
+    const CHANNEL: Channel;
+
+    /// For a type with requests that need another channel than [`Self::CHANNEL`].
+    fn channel(&self) -> Channel {
+        Self::CHANNEL
+    }
 
     fn encode(&self, address: Self::Address) -> Bytes {
         Self::TYPE.encode(&(address, self))

@@ -48,10 +48,7 @@ impl PeerRequest for QueryRequest {
     const TYPE: MessageType = MessageType::Query;
     type Address = Recipient;
     type Response = Response;
-
-    fn channel(&self) -> Channel {
-        Channel::Forward
-    }
+    const CHANNEL: Channel = Channel::Forward;
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

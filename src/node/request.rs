@@ -47,6 +47,13 @@ pub struct ReadOptions {
     pub deadline: Instant,
 }
 
+impl ReadOptions {
+    /// A linearizable read of the newest revision, or of `at_revision`.
+    pub(crate) fn linearizable(at_revision: Option<Revision>, deadline: Instant) -> Self {
+        Self { consistency: Consistency::Linearizable, min_revision: None, at_revision, local_only: false, deadline }
+    }
+}
+
 /// A consistent view to read from.
 #[derive(Debug)]
 pub struct ReadView {

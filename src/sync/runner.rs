@@ -19,7 +19,7 @@ use super::{Context, EventSink};
 use crate::client::{Builder, Error};
 use crate::clock::{self, Instant};
 use crate::host::tasks::Tasks;
-use crate::node::{Consistency, Node, ReadError, ReadOptions, SourceStatus, WriteError};
+use crate::node::{Node, ReadError, ReadOptions, SourceStatus, WriteError};
 use crate::state::{
     Mirror, MirrorChange, MirrorProgress, MirrorRejection, MirrorStep, Mirrors, Page, RangeRead, Rejection, StateView,
 };
@@ -288,13 +288,7 @@ impl SyncRunner {
 }
 
 pub(super) async fn local_view(node: &Node, at_revision: Option<Revision>) -> Result<StateView, Interrupt> {
-    let options = ReadOptions {
-        consistency: Consistency::Linearizable,
-        min_revision: None,
-        at_revision,
-        local_only: false,
-        deadline: clock::now() + COMMAND_TIMEOUT,
-    };
+    let options = ReadOptions::linearizable(at_revision, clock::now() + COMMAND_TIMEOUT);
     node.read(options).await.map(|read| read.view).map_err(|error| match error {
         ReadError::Compacted { .. } => Interrupt::Compacted,
         error => local_read_failed(&error),

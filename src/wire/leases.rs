@@ -84,24 +84,16 @@ impl Serialize for LeaseInfo {
 }
 
 impl LeaseInfo {
-    pub(crate) fn new(lease: LeaseReply, remaining_seconds: u64, keys: Vec<Bytes>, mut more_keys: bool) -> Self {
+    pub(crate) fn new(lease: LeaseReply, remaining_seconds: u64, keys: &[Bytes], more_keys: bool) -> Self {
         let LeaseReply { id, ttl_seconds } = lease;
-        let mut texts = Vec::new();
-        let mut others = Vec::new();
         // Reserve space for the other fields.
         let mut bytes = 1_024;
-        for key in keys {
-            bytes += Encoding::Text.len_of(&key) + "\"\",".len();
-            if bytes > CLIENT_BYTES_MAX {
-                more_keys = true;
-                break;
-            }
-            match std::str::from_utf8(&key) {
-                Ok(text) => texts.push(text.to_owned()),
-                Err(_) => others.push(super::bytestring::base64(&key)),
-            }
-        }
-        Self { id, ttl_seconds, remaining_seconds, keys: texts, keys_base64: others, more_keys }
+        let too_many = keys.iter().position(|key| {
+            bytes += Encoding::Text.len_of(key) + "\"\",".len();
+            bytes > CLIENT_BYTES_MAX
+        });
+        let (keys, keys_base64) = super::bytestring::split(&keys[..too_many.unwrap_or(keys.len())]);
+        Self { id, ttl_seconds, remaining_seconds, keys, keys_base64, more_keys: more_keys || too_many.is_some() }
     }
 }
 
@@ -186,7 +178,7 @@ mod tests {
     #[test]
     fn the_keys_of_a_lease_are_bounded_by_their_encoded_size() {
         let keys = vec![Bytes::from(vec![0; 4_096]); 3_000];
-        let info = LeaseInfo::new(LeaseReply { id: 1, ttl_seconds: 1 }, 1, keys, false);
+        let info = LeaseInfo::new(LeaseReply { id: 1, ttl_seconds: 1 }, 1, &keys, false);
         assert_eq!((info.keys.len(), info.more_keys), (CLIENT_BYTES_MAX / (6 * 4_096 + 3), true));
     }
 }

@@ -137,7 +137,7 @@ pub(in crate::api) async fn get_lease(api: &Api, call: &mut Call) -> Result<Resp
     };
     call.revision = Some(status.revision);
     let lease = LeaseReply { id: id.get(), ttl_seconds: status.lease.ttl_ms / 1_000 };
-    let info = LeaseInfo::new(lease, status.left.as_secs(), status.keys, status.more);
+    let info = LeaseInfo::new(lease, status.left.as_secs(), &status.keys, status.more);
     counted_json(api, call, &info)
 }
 

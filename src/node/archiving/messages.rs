@@ -27,10 +27,7 @@ impl PeerRequest for Request {
     const TYPE: MessageType = MessageType::Archive;
     type Address = Route;
     type Response = Response;
-
-    fn channel(&self) -> Channel {
-        Channel::Control
-    }
+    const CHANNEL: Channel = Channel::Control;
 }
 
 /// The response to a [`Request`].

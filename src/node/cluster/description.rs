@@ -75,10 +75,7 @@ impl PeerRequest for Describe {
     const TYPE: MessageType = MessageType::Describe;
     type Address = ();
     type Response = MemberState;
-
-    fn channel(&self) -> Channel {
-        Channel::Forward
-    }
+    const CHANNEL: Channel = Channel::Forward;
 }
 
 /// Asks the node at a peer address. Fails with the reason if no node responds there.

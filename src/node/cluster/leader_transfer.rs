@@ -115,10 +115,7 @@ impl PeerRequest for TransferRequest {
     const TYPE: MessageType = MessageType::Transfer;
     type Address = Recipient;
     type Response = Result<TransferOutcome, TransferError>;
-
-    fn channel(&self) -> Channel {
-        Channel::Forward
-    }
+    const CHANNEL: Channel = Channel::Forward;
 }
 
 /// Carries out leadership transfers. Cheap to clone.

@@ -40,10 +40,7 @@ impl PeerRequest for ViewRequest {
     const TYPE: MessageType = MessageType::View;
     type Address = Recipient;
     type Response = MemberReport;
-
-    fn channel(&self) -> Channel {
-        Channel::Control
-    }
+    const CHANNEL: Channel = Channel::Control;
 }
 
 /// One member's view of the cluster.

@@ -20,7 +20,7 @@ use crate::host::tasks::Task;
 use crate::node::Node;
 use crate::node::alarms::cause::{Cause, Causes};
 use crate::node::context::Context;
-use crate::node::request::{Consistency, ReadError, ReadOptions, WriteError};
+use crate::node::request::{ReadError, ReadOptions, WriteError};
 use crate::node::scrape::on_scrape;
 use crate::raft::RaftNode;
 use crate::state::command::Operation;
@@ -225,11 +225,7 @@ impl Node {
         };
         // Only one count runs at a time, because it keeps the disk busy.
         let _turn = tokio::time::timeout_at(deadline, self.0.quotas.counting.lock()).await.map_err(|_| late())?;
-        let consistency = Consistency::Linearizable;
-        let min_revision = None;
-        let at_revision = None;
-        let options = ReadOptions { consistency, min_revision, at_revision, local_only: false, deadline };
-        let view = read(&self.0.context, options).await?.view;
+        let view = read(&self.0.context, ReadOptions::linearizable(None, deadline)).await?.view;
         let stopping = self.0.context.tasks.stopping().clone();
         count(view, prefix, move || clock::now() >= deadline || stopping.is_cancelled()).await?.ok_or_else(late)
     }

@@ -72,10 +72,7 @@ impl PeerRequest for Request {
     const TYPE: MessageType = MessageType::Bootstrap;
     type Address = ();
     type Response = Response;
-
-    fn channel(&self) -> Channel {
-        Channel::Control
-    }
+    const CHANNEL: Channel = Channel::Control;
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

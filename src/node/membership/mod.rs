@@ -157,10 +157,7 @@ impl PeerRequest for ChangeRequest {
     const TYPE: MessageType = MessageType::Membership;
     type Address = ();
     type Response = Result<ChangeOutcome, MemberError>;
-
-    fn channel(&self) -> Channel {
-        Channel::Forward
-    }
+    const CHANNEL: Channel = Channel::Forward;
 
     fn encode(&self, (): ()) -> Bytes {
         match &self.evidence {

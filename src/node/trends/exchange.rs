@@ -34,10 +34,7 @@ impl PeerRequest for SeriesRequest {
     const TYPE: MessageType = MessageType::Series;
     type Address = Recipient;
     type Response = SeriesReport;
-
-    fn channel(&self) -> Channel {
-        Channel::Control
-    }
+    const CHANNEL: Channel = Channel::Control;
 }
 
 /// What one member has measured.

@@ -60,10 +60,11 @@ impl PeerRequest for Request {
     const TYPE: MessageType = MessageType::Verify;
     type Address = Route;
     type Response = Response;
+    const CHANNEL: Channel = Channel::Control;
 
     fn channel(&self) -> Channel {
         match self {
-            Self::Mark(_) | Self::UndisputedMark(_) | Self::Status { .. } => Channel::Control,
+            Self::Mark(_) | Self::UndisputedMark(_) | Self::Status { .. } => Self::CHANNEL,
             // These read the disk.
             Self::Digest(_)
             | Self::Entries(_)

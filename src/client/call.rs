@@ -43,7 +43,7 @@ const READ_ATTEMPT_MIN: Duration = Duration::from_millis(500);
 /// The time that each endpoint gets in the first round of an urgent call.
 const URGENT_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
-/// The largest response that is read into memory. Older servers bound a page before escaping it: 16 MiB can become 96 MiB.
+/// The largest response that is read into memory. It is twice the limit that a node keeps to.
 const RESPONSE_BYTES_MAX: usize = 128 * 1024 * 1024;
 
 /// The most characters of a non-Quorate response that an error quotes.

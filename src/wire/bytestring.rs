@@ -69,10 +69,6 @@ pub(super) fn put_as<S: SerializeStruct>(
     }
 }
 
-pub(super) fn base64(bytes: &[u8]) -> String {
-    BASE64.encode(bytes)
-}
-
 /// Decodes the bytes from the plain or the base64 field; `None` if both are absent.
 pub(super) fn take(name: Name, plain: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, String> {
     match (plain, base64) {
@@ -186,7 +182,7 @@ pub(super) fn split(all: &[Bytes]) -> (Vec<String>, Vec<String>) {
     for bytes in all {
         match std::str::from_utf8(bytes) {
             Ok(text) => texts.push(text.to_owned()),
-            Err(_) => others.push(base64(bytes)),
+            Err(_) => others.push(BASE64.encode(bytes)),
         }
     }
     (texts, others)

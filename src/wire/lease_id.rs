@@ -35,8 +35,7 @@ pub(super) fn put<S: SerializeStruct>(out: &mut S, (number, text): Fields, id: u
     if id == 0 { out.skip_field(text) } else { out.serialize_field(text, &LeaseId::new(id).signed().to_string()) }
 }
 
-/// A lease id in a request. It is written as a number if it is below 2^53, because earlier releases accept only
-/// numbers.
+/// A lease id in a request. It is written as a number if it is below 2^53, and as a string otherwise.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RequestedId(pub(super) u64);
 

@@ -1,6 +1,4 @@
 //! What a node reports about its cluster and its settings, at the end of its replies to probes and bootstrap messages.
-//!
-//! Releases before 0.3.0 send no profile.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,7 +16,7 @@ pub(in crate::node) struct ComparedSettings {
     pub(in crate::node) security: SecuritySettings,
 }
 
-/// A node's description of itself. The default is what is known about a node of an earlier release.
+/// A node's description of itself. The default stands for a reply without a profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct Profile {
     /// `None` while the node has no identity.

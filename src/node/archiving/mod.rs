@@ -306,9 +306,13 @@ impl Archiving {
         Arc::clone(&self.0.targets.borrow())
     }
 
-    /// Answers another node; `None` if the message is malformed or not addressed to this node.
+    /// Answers another node; `None` if the message is malformed, not addressed to this node, or from an outdated member.
     pub(super) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let (Route { from, .. }, request) = self.0.peers.accept::<Request>(message)?;
+        // It gets no entries, so it must not be chosen to archive them.
+        if self.0.peers.peer_addr(from).is_some_and(|address| self.0.peers.transport.is_outdated(&address)) {
+            return None;
+        }
         let answer = match request {
             Request::Status(reported) => {
                 self.receive_status(from, reported);

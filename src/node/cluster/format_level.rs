@@ -179,7 +179,18 @@ impl FormatLevel {
         self.context.resumed(raft, deadline).await?;
         // The log may have the raise already.
         raft.read_barrier(deadline).await.map_err(barrier_error)?;
-        if raft.reader().applied().level >= to || (self.marked_level() < to && self.depends_on_0_4_0(raft).await) {
+        if raft.reader().applied().level >= to {
+            return Ok(());
+        }
+        if self.marked_level() < to
+            && let Some(voter) = self.needed_voter_on_0_4_0(raft).await
+        {
+            // That voter still serves clients, and a leader behind the gate would not expire their leases.
+            if raft.leads()
+                && let Err(error) = raft.transfer_leadership(voter, deadline).await
+            {
+                tracing::debug!(%error, "the leadership was not transferred to a member that serves");
+            }
             return Ok(());
         }
         let operation = Operation::Raise(to);
@@ -191,16 +202,15 @@ impl FormatLevel {
         Ok(())
     }
 
-    /// Whether a member is missing, and the quorum would need members that run 0.4.0. The missing one may return with an
+    /// A voter that runs 0.4.0, if the quorum needs one while a member is missing. The missing one may return with an
     /// earlier release, and as the leader, 0.4.0 would send it entries that it misreads.
-    async fn depends_on_0_4_0(&self, raft: &RaftNode) -> bool {
+    async fn needed_voter_on_0_4_0(&self, raft: &RaftNode) -> Option<NodeId> {
         let replies = self.prober.probe_all(raft, None).await;
         let roster = raft.roster();
         let responds = |id: &NodeId| *id == raft.id() || replies.contains_key(id);
         let upgraded = roster.voters.iter().filter(|id| responds(id) && !self.runs_0_4_0(**id)).count();
-        !roster.members.keys().all(responds)
-            && replies.keys().any(|id| self.runs_0_4_0(*id) && roster.voters.contains(id))
-            && upgraded * 2 <= roster.voters.len()
+        let is_needed = !roster.members.keys().all(responds) && upgraded * 2 <= roster.voters.len();
+        replies.keys().copied().find(|id| is_needed && self.runs_0_4_0(*id) && roster.voters.contains(id))
     }
 
     /// Later releases have a report in each probe reply, and earlier ones get no probe.

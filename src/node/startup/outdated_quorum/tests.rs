@@ -24,8 +24,11 @@ use crate::node::cluster::profile::Profile;
 use crate::node::cluster::view::ViewHandler;
 use crate::node::datadir::directory::{Directory, Identity};
 use crate::node::lifecycle::bootstrap::LocalIdentity;
-use crate::node::peer_call::{MessageType, Peers};
-use crate::node::{ArchiveConfig, Consistency, MemberPolicy, Node, NodeConfig, Origin, ReadError, ReadOptions};
+use crate::node::peer_call::{MessageType, PeerRequest, Peers, Route};
+use crate::node::{
+    ArchiveConfig, Change, ChangeOptions, Consistency, MemberPolicy, NewMember, Node, NodeConfig, Origin, ReadError,
+    ReadOptions,
+};
 use crate::raft::{DiskReport, Engines, Fatal, LogStore, RaftConfig, RaftIdentity, RaftNode};
 use crate::state::command::{Command, Operation};
 use crate::state::{Principal, Txn, TxnOp};
@@ -80,6 +83,17 @@ impl PeerHandler for OldHandler {
             }
         })
     }
+}
+
+/// The bytes of a member's archiving status: the variant, and five fields that are zero or empty.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct EmptyArchiveStatus([u8; 6]);
+
+impl PeerRequest for EmptyArchiveStatus {
+    const TYPE: MessageType = MessageType::Archive;
+    type Address = Route;
+    type Response = ();
+    const CHANNEL: Channel = Channel::Control;
 }
 
 struct Machine {
@@ -215,6 +229,11 @@ impl Machine {
         until("its directory is marked", async || self.marked_level() == Level::LOWEST_SERVED).await;
     }
 
+    async fn accepts_archive_status_of(&self, sender: &Self) -> bool {
+        let message = EmptyArchiveStatus::default().encode(Route { cluster: CLUSTER, from: sender.id, to: self.id });
+        self.node().peer_handler().handle(Channel::Control, message).await.is_some()
+    }
+
     fn marked_level(&self) -> Level {
         let directory = Directory::unlocked(&self.config.data_dir).unwrap();
         directory.stored_identity().unwrap();
@@ -316,7 +335,7 @@ async fn a_node_serves_nothing_until_a_quorum_is_upgraded_and_needs_no_more() {
     ] {
         assert!(reason.contains("format level 11, which rises once a quorum runs this release"), "{reason}");
     }
-    assert_eq!(first.marked_level(), Level::FIRST, "the old release can still open the directory");
+    assert!(first.marked_level() <= OLD_LEVEL, "the old release can still open the directory");
 
     second.start_new().await.unwrap();
     first.assert_serves().await;
@@ -349,6 +368,17 @@ async fn an_outdated_leader_gets_no_vote_and_no_entry_from_upgraded_members() {
     second.assert_serves().await;
     third.assert_serves().await;
     assert_eq!((outdated.old().last_entry(), outdated.old().reader().applied().level), (last_entry, OLD_LEVEL));
+    assert!(second.accepts_archive_status_of(&third).await && !second.accepts_archive_status_of(&outdated).await);
+
+    let mut newcomer = Machine::new(dir.path(), 4).await;
+    newcomer.start_old(OLD_LEVEL).await;
+    let Member { name, peer_addr, .. } = newcomer.config.member.clone();
+    let add = Change::Add(NewMember { name, peer_addr, ..NewMember::default() });
+    let added = Box::pin(second.node().change_members(&add, ChangeOptions::default(), clock::now() + PATIENCE)).await;
+    let error = added.unwrap_err().to_string();
+    assert!(error.contains("runs a release before 0.4.0, and must be upgraded first"), "{error}");
+    newcomer.stop().await;
+
     outdated.stop().await;
     outdated.start_new().await.unwrap();
     outdated.assert_serves().await;
@@ -364,4 +394,18 @@ async fn a_follower_has_the_level_raised_by_a_leader_that_runs_0_4_0() {
     third.assert_serves().await;
     assert_eq!(leader.old().reader().applied().level, Level::LOWEST_SERVED);
     stop_all([leader, second, third]).await;
+}
+
+#[tokio::test]
+async fn a_node_behind_the_gate_leaves_the_leadership_to_a_member_that_runs_0_4_0() {
+    let dir = crate::test_support::files::store_dir().unwrap();
+    let [serving, mut upgraded, mut dead] = old_cluster(dir.path(), Level::LOWEST_SERVED).await;
+    dead.stop().await;
+    upgraded.stop().await;
+    upgraded.start_new().await.unwrap();
+    let transfer = async || serving.old().transfer_leadership(upgraded.id, clock::now() + PATIENCE).await;
+    until("the upgraded node has led", async || transfer().await.is_ok_and(|leader| leader == upgraded.id)).await;
+    until("the member that serves leads again", async || serving.old().leads()).await;
+    assert_eq!(serving.old().reader().applied().level, OLD_LEVEL);
+    stop_all([serving, upgraded, dead]).await;
 }

@@ -111,19 +111,8 @@ impl World {
                 Habit::Reader(_) => clients::get(self.plan.reader_consistency),
             };
             let suspended = self.machines[place].suspended;
-            let (called, is_idempotent) = (self.now, self.checks.stores_responses());
-            let op = Op {
-                id: self.ops,
-                place,
-                what,
-                called,
-                asked: called,
-                repeats: 0,
-                is_idempotent,
-                floor,
-                oldest,
-                suspended,
-            };
+            let called = self.now;
+            let op = Op { id: self.ops, place, what, called, asked: called, repeats: 0, floor, oldest, suspended };
             self.call(number, op);
         }
     }

@@ -34,8 +34,6 @@ pub(crate) struct Op {
     /// The step of the latest attempt. `repeats` counts the earlier ones.
     pub(crate) asked: u64,
     pub(crate) repeats: u32,
-    /// Whether the format level guarantees that retries are applied only once.
-    pub(crate) is_idempotent: bool,
     /// The newest revision that any client had seen before the call.
     pub(crate) floor: Revision,
     /// The newest acknowledged compaction before the call.
@@ -114,7 +112,7 @@ const LEASED_KEYS: usize = 4;
 impl Op {
     /// Whether to retry after this outcome. `None` means that no response arrived.
     pub(crate) fn is_open(&self, end: Option<&End>) -> bool {
-        let may_repeat = self.is_idempotent && self.repeats < REPEATS_MAX && matches!(self.what, OpKind::Write(_));
+        let may_repeat = self.repeats < REPEATS_MAX && matches!(self.what, OpKind::Write(_));
         // A rejected retry says nothing about the earlier attempts.
         may_repeat
             && (self.repeats > 0 && matches!(end, Some(End::Refused(_))) || matches!(end, None | Some(End::Unknown(_))))

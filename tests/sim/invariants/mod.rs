@@ -435,11 +435,6 @@ impl Checks {
         Ok(())
     }
 
-    /// Whether the format level guarantees that a write sent now is applied only once, despite retries.
-    pub(crate) fn stores_responses(&self) -> bool {
-        self.reference.newest().1 >= Level::STORED_RESPONSES
-    }
-
     /// A lease whose grant was acknowledged.
     pub(crate) fn lease(&self) -> Option<LeaseId> {
         self.leases.newest()

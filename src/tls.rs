@@ -16,8 +16,6 @@ mod loaded;
 mod names;
 mod node;
 mod pem;
-mod revocation;
-mod server_trust;
 mod settings;
 mod stream;
 #[cfg(test)]
@@ -28,7 +26,7 @@ mod verifier;
 pub(crate) use ca::hosts_in;
 pub use ca::{CertificateAuthority, IssuedCertificate};
 pub use client::ClientTls;
-pub(crate) use client::{certificate_rejection, explain};
+pub(crate) use client::{ServerTrust, certificate_rejection, explain};
 pub(crate) use errors::{describe, is_untrusted};
 pub(crate) use expiry::ChainLink;
 #[cfg(test)]
@@ -36,7 +34,6 @@ pub(crate) use expiry::Expiry;
 pub(crate) use expiry::FileExpiry;
 pub use node::NodeTls;
 pub(crate) use pem::ignored_certificates;
-pub(crate) use server_trust::ServerTrust;
 pub use settings::TlsFiles;
 pub(crate) use settings::{PeerIdentity, TlsSettings, TlsVersion};
 pub use stream::Stream;

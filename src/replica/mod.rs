@@ -19,7 +19,6 @@ pub(crate) mod metrics;
 pub(crate) mod policy;
 pub(crate) mod preload;
 pub(crate) mod retention;
-pub(crate) mod sizes;
 pub(crate) mod snapshot_store;
 pub(crate) mod space;
 pub(crate) mod stall_timer;

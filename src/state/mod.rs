@@ -19,8 +19,7 @@ mod tests;
 
 pub(crate) use access::caller::CLAIM_MAPPINGS_MAX;
 pub use access::caller::{AuthenticatedCaller, Credential, Principal};
-pub use access::permissions::KeyScope;
-pub use access::permissions::{Grant, KeySpan, Permission, ScopedGrant};
+pub use access::permissions::{Grant, KeyScope, KeySpan, Permission, ScopedGrant};
 pub use access::users::{ADMIN_ROLE, Token, User, UserChange, UserEdit, Users, swap_root_role};
 pub(crate) use access::users::{
     ClashReason, CopyContext, CopyPlan, EntryId, EntryKind, SESSION_PREFIX, UserExport, UserRecords,
@@ -31,8 +30,7 @@ pub use apply::txn::{REPLY_OVERHEAD_BYTES, TXN_REPLY_BYTES_MAX};
 pub use apply::txn_command::OrderedTxn;
 pub(crate) use apply::write_counts::WriteCounts;
 pub(crate) use command::PastReads;
-pub use command::batch::{Batch, BatchError};
-pub use command::batch::{LogContent, LogEntry};
+pub use command::batch::{Batch, BatchError, LogContent, LogEntry};
 pub(crate) use command::copies::CopyEstimate;
 pub(crate) use command::cost::INLINE_COST_MAX;
 pub use command::rejection::{Denial, MirrorRejection, Rejection};

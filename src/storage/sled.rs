@@ -33,7 +33,7 @@
 //!   keep leaves smaller.
 //! - sled does not detect an earlier copy of one of its files. It serves old values, or searches for a leaf forever.
 //!   `stamps` detects the copy, and `watchdog` detects the stuck call.
-//! - sled truncates a slab only by what it has freed since it was opened, and only dozens of flushes later. `slabs`
+//! - sled truncates a slab only by what it has freed since it was opened, and only dozens of flushes later. `direct`
 //!   truncates the rest while the store is closed.
 //! - sled does not sync its settings file, its own directory after creating `metadata`, or the parent directory. We
 //!   sync those after opening.
@@ -44,7 +44,6 @@ mod direct;
 mod metadata;
 mod opening;
 mod rows;
-mod slabs;
 
 use std::any::Any;
 use std::fs::{File, TryLockError};
@@ -326,7 +325,7 @@ impl<const FANOUT: usize> SledStore<FANOUT> {
     /// Like [`Self::reopen`], and frees the disk space after the last leaf of each slab. That reads all metadata.
     pub(super) fn reopen_truncated(&self) -> Result<(), Error> {
         self.reopen_after(|| {
-            if let Err(error) = slabs::truncate_unused(&self.path) {
+            if let Err(error) = direct::truncate_unused(&self.path) {
                 tracing::warn!(path = %self.path.display(), %error, "can't free the unused disk space of the store");
             }
         })

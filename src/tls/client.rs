@@ -6,7 +6,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::pki_types::ServerName;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{AlertDescription, CertificateError, ClientConfig, Error};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -154,5 +155,35 @@ impl ClientTls {
         let Stream::Tls(tls) = self.connect(host, stream).await? else { return Ok(false) };
         let shown = tls.get_ref().1.peer_certificates().and_then(<[_]>::first);
         Ok(shown.is_some_and(|shown| shown[..] == expected[0][..]))
+    }
+}
+
+/// CAs, and servers' own certificates. It may be empty, and then trusts no server.
+#[derive(Debug, Default)]
+pub(crate) struct ServerTrust(Vec<CertificateDer<'static>>);
+
+impl ServerTrust {
+    pub(crate) fn add_system(&mut self) {
+        self.0.extend(rustls_native_certs::load_native_certs().certs);
+    }
+
+    pub(crate) fn add_file(&mut self, path: &Path) -> Result<(), InvalidValue> {
+        self.0.extend(pem::trusted_cas(path)?);
+        Ok(())
+    }
+
+    pub(crate) fn add_pem(&mut self, text: &str) -> Result<(), InvalidValue> {
+        for certificate in CertificateDer::pem_slice_iter(text.as_bytes()) {
+            self.0.push(certificate.map_err(|error| InvalidValue::new(format!("it is not valid PEM: {error}")))?);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn client_tls(&self) -> Result<ClientTls, InvalidValue> {
+        ClientTls::build(Some(TrustStore::new(self.0.clone())), None)
     }
 }

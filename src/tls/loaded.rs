@@ -15,10 +15,9 @@ use super::expiry::{ChainExpiry, ChainLink, Expiry, FileExpiry};
 use super::identity::CertifiedChain;
 use super::leaf::Purpose;
 use super::pem::{self, file_error};
-use super::revocation::RevokedSerials;
 use super::settings::{PeerIdentity, TlsSettings, TlsVersion};
 use super::trust::TrustStore;
-use super::verifier::{UriRule, Verifier};
+use super::verifier::{RevokedSerials, UriRule, Verifier};
 use super::{ca, crypto, errors, names};
 use crate::types::{InvalidValue, Name};
 

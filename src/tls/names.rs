@@ -204,7 +204,7 @@ mod tests {
             member(&der).is_ok()
                 | user(&der, None, true).is_some()
                 | crate::tls::leaf::Leaf::new(bytes).has_host("localhost")
-                | crate::tls::revocation::RevokedSerials::read(Some(file.path())).is_ok()
+                | crate::tls::verifier::RevokedSerials::read(Some(file.path())).is_ok()
                 | client(&der, &cluster).is_some()
                 | crate::tls::pem::trusted_cas(file.path()).is_ok()
                 | crate::tls::identity::CertifiedChain::read(file.path(), file.path()).is_ok()

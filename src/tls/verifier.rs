@@ -3,6 +3,9 @@
 //! If members have `quorate://` names, `raft` compares the name with the sender of each message, and `transport` checks
 //! it when it calls an address. Otherwise `address` checks the address of a caller after the handshake.
 
+use std::collections::BTreeSet;
+use std::path::Path;
+
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -10,11 +13,12 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
 use super::crypto::ALGORITHMS;
+use super::der::{self, GENERALIZED_TIME, INTEGER, SEQUENCE, UTC_TIME};
 use super::leaf::{Leaf, Purpose};
 use super::names;
-use super::revocation::RevokedSerials;
+use super::pem::{self, file_error};
 use super::trust::{TrustStore, rejection};
-use crate::types::Name;
+use crate::types::{InvalidValue, Name};
 
 /// The `quorate://` name that a certificate needs.
 #[derive(Debug)]
@@ -146,4 +150,38 @@ impl ClientCertVerifier for Verifier {
     }
 
     handshake_signature_methods!();
+}
+
+/// The serial numbers in certificate revocation lists (CRLs), in PEM or DER.
+///
+/// As in etcd, the file is trusted configuration, and only its serial numbers count. webpki's check would reject the
+/// lists of version 1 that `openssl ca -gencrl` writes by default.
+#[derive(Debug, Default)]
+pub(super) struct RevokedSerials(BTreeSet<Vec<u8>>);
+
+impl RevokedSerials {
+    pub(super) fn read(path: Option<&Path>) -> Result<Self, InvalidValue> {
+        let mut revoked = Self::default();
+        let Some(path) = path else { return Ok(revoked) };
+        for list in pem::revocation_lists(path)? {
+            let why = "it is not a certificate revocation list in PEM or DER; inspect it with 'openssl crl -text'";
+            revoked.0.extend(serials(&list).ok_or_else(|| file_error(path, why))?);
+        }
+        Ok(revoked)
+    }
+
+    pub(super) fn contains(&self, certificate: &[u8]) -> bool {
+        der::serial(certificate).is_some_and(|serial| self.0.contains(serial))
+    }
+}
+
+/// The serial numbers in a list (RFC 5280, 5.1); `None` if it is malformed.
+fn serials(list: &[u8]) -> Option<Vec<Vec<u8>>> {
+    let [(SEQUENCE, whole)] = der::split(list)?[..] else { return None };
+    let mut fields = der::split(der::content(whole)?)?;
+    // The version is optional.
+    fields.retain(|(tag, _)| *tag != INTEGER);
+    let [(SEQUENCE, _), (SEQUENCE, _), (UTC_TIME | GENERALIZED_TIME, _), rest @ ..] = &fields[..] else { return None };
+    let entries = rest.iter().find(|(tag, _)| *tag == SEQUENCE).map(|(_, entries)| *entries).unwrap_or_default();
+    der::split(entries)?.into_iter().map(|(_, entry)| der::content(entry).map(<[u8]>::to_vec)).collect()
 }

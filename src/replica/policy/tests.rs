@@ -7,7 +7,6 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::host::DiskSpace;
-use crate::replica::sizes::{LogSizes, NextSnapshotSizes, SnapshotSizes, StateSizes};
 use crate::replica::space::{DiskGauge, DiskReport};
 
 const MIB: u64 = 1024 * 1024;

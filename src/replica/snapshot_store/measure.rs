@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use super::{SnapshotHandle, SnapshotStore};
 use crate::replica::disks::{self, entries};
 use crate::replica::membership::count_voters;
-use crate::replica::sizes::{CompactionStatus, LogSizes, Measurements, SnapshotFileSizes, SnapshotSizes, StateSizes};
+use crate::replica::policy::{CompactionStatus, LogSizes, Measurements, SnapshotFileSizes, SnapshotSizes, StateSizes};
 use crate::replica::space::data_dir_of;
 use crate::state::StateReader;
 use crate::state::snapshot::folder_index;

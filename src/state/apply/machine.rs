@@ -5,7 +5,6 @@
 //! [`StateMachine::publish`].
 
 mod adopt;
-mod salvage;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -25,8 +24,7 @@ use crate::state::internal::{leases, mirrors};
 use crate::state::level::Level;
 use crate::state::mvcc::schema::Applied;
 use crate::state::mvcc::space::RecordSpace;
-use crate::state::mvcc::store::StateConfig;
-use crate::state::mvcc::store::Store;
+use crate::state::mvcc::store::{StateConfig, Store};
 use crate::state::read::reader::StateReader;
 use crate::storage::{Engine, Error, Section};
 use crate::types::{LogPosition, Revision, Term};

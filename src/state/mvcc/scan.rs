@@ -16,12 +16,13 @@ use super::gaps::{DELETED_MIN, DeletedSince, Gap};
 use super::history;
 use super::interval::{Interval, edge_after, edge_before};
 use super::record::VersionedRecord;
-use super::rows::{ExternalValue, Pointer, ShallowRecord, decode_links, decode_record};
+use super::rows::{
+    ExternalValue, FILE_VALUE_BYTES_MIN, Pointer, ShallowRecord, decode_file_ref, decode_links, decode_record,
+};
 use super::schema::{StorageKey, decode_latest_key, decode_record_key, stored_key};
 use super::space::{LiveValue, Overlay, RecordSpace};
 use super::version_chain::RecordId;
-use crate::state::read::read_ahead;
-use crate::storage::{Error, Order, Scan};
+use crate::storage::{Engine, Error, Order, Scan};
 use crate::types::{KeyRange, Revision};
 
 /// The least keys in the first chunk of a range, and the most in any chunk. An engine prefers large chunks, and a short
@@ -243,7 +244,7 @@ impl<'a> LiveScan<'a> {
                 Candidate::Pointer(pointer) if pointer.meta.mod_revision <= self.at => Some(pointer),
                 _ => None,
             });
-            read_ahead::start(&*store.engine, pointers);
+            read_ahead(&*store.engine, pointers);
         }
         self.advance(rest, &covered, found);
         Ok(())
@@ -565,5 +566,32 @@ impl<'a> DeletedRun<'a> {
         self.starts_at_gap = false;
         self.last = None;
         self.keys = 0;
+    }
+}
+
+/// Reading ahead costs a second lookup of each record, so it stops if this many values in a row were in memory.
+const CACHED_IN_A_ROW_MAX: usize = 16;
+
+/// The most bytes of values that are read ahead at once.
+const READ_AHEAD_BYTES_MAX: u64 = 4 * 1024 * 1024;
+
+/// Starts reading the long values of these pointers. Neighbouring keys have them in unrelated places, which the disk can
+/// read in parallel. The reads that follow report any error.
+fn read_ahead<'a>(engine: &dyn Engine, pointers: impl Iterator<Item = &'a Pointer>) {
+    let Some(values) = engine.values() else { return };
+    let long = pointers.filter(|pointer| pointer.value_len >= Some(FILE_VALUE_BYTES_MIN as u64));
+    let locations = long.map_while(|pointer| {
+        let record_id = RecordId { revision: pointer.meta.mod_revision, sub: pointer.sub };
+        let body = engine.get(&StorageKey::Record(record_id).encode()).ok()??;
+        Some(decode_file_ref(&body).ok()??.location)
+    });
+    let mut cached_in_a_row = 0;
+    let mut bytes = 0;
+    for location in locations {
+        bytes += location.stored_bytes();
+        if cached_in_a_row == CACHED_IN_A_ROW_MAX || bytes > READ_AHEAD_BYTES_MAX {
+            return;
+        }
+        cached_in_a_row = if values.read_ahead(location) { 0 } else { cached_in_a_row + 1 };
     }
 }

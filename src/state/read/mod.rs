@@ -6,7 +6,6 @@ pub(super) mod key_history;
 pub(super) mod past_changes;
 pub(super) mod past_reads;
 pub(super) mod query;
-pub(super) mod read_ahead;
 mod read_only;
 pub(super) mod reader;
 pub(super) mod reply_size;

@@ -13,8 +13,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::index::PendingWrites;
-use super::index::{IndexEntry, PageIndex, PageMeta, PageRef};
+use super::index::{IndexEntry, PageIndex, PageMeta, PageRef, PendingWrites};
 use super::pieces::{PIECE_BYTES_MAX, PieceKey, PieceStore};
 use crate::codec::{binary, framed};
 use crate::storage::engine::Error;

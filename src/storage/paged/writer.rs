@@ -6,8 +6,7 @@ use ::sled::InlineArray;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::index::{IndexEntry, PageMeta, PageRef};
-use super::index::{PendingWrites, RowChange};
+use super::index::{IndexEntry, PageMeta, PageRef, PendingWrites, RowChange};
 use super::journal::{Journal, JournalRecord};
 use super::page::{self, ALL_KEYS, PAGE_BYTES_MAX, Page, Row};
 use super::pieces::{PIECE_BYTES_MAX, PieceKey};

@@ -1,4 +1,5 @@
 //! Reads entries from the files of a flushed store without sled, so that reads continue while sled is reopened.
+//! Also frees the unused ends of its slab files; the header of `sled.rs` says why.
 //!
 //! ```text
 //! payload of a frame (see `metadata`): zstd of records
@@ -141,4 +142,31 @@ fn take(from: &mut Bytes, len: u64) -> Option<Bytes> {
 fn take_bytes(from: &mut Bytes) -> Option<Bytes> {
     let len = from.try_get_u64_le().ok()?;
     take(from, len)
+}
+
+/// The number of slab files that sled creates. With any other number, a rank would name the wrong file.
+const SLABS: usize = 78;
+
+/// Truncates each slab after its last leaf. The caller must sync the slabs, and record their stamps.
+pub(super) fn truncate_unused(store: &Path) -> io::Result<()> {
+    let slabs = store.join("slabs");
+    let sizes = slot_sizes(&slabs)?;
+    if sizes.len() != SLABS {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    // One slot stays, because a slab that has become empty counts as missing after a crash.
+    let mut used_slots = [1_u64; SLABS];
+    for leaf in read_leaves(store)? {
+        let (rank, slot) = rank_and_slot(leaf.location).ok_or(io::ErrorKind::InvalidData)?;
+        let used = used_slots.get_mut(rank).ok_or(io::ErrorKind::InvalidData)?;
+        *used = (slot + 1).max(*used);
+    }
+    for (size, slots) in sizes.into_iter().zip(used_slots) {
+        let path = slabs.join(size.to_string());
+        let bytes = size.saturating_mul(slots);
+        if path.metadata()?.len() > bytes {
+            File::options().write(true).open(path)?.set_len(bytes)?;
+        }
+    }
+    Ok(())
 }

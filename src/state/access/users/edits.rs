@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copy_state::UserCopy;
 use super::{ADMIN_ROLE, Token, User, UserTables, Users, unknown, valid_user_name};
-use crate::state::access::permissions::KeyScope;
-use crate::state::access::permissions::{KeySpan, Permission, ScopedGrant};
+use crate::state::access::permissions::{KeyScope, KeySpan, Permission, ScopedGrant};
 use crate::state::command::rejection::Denial;
 use crate::state::internal::internal_keys::{InternalChanges, InternalKey, RecordKey};
 use crate::state::level::Level;

@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use super::edits::{RoleRangesKey, SESSION_PREFIX, normalized_grants};
 use super::{ADMIN_ROLE, Role, Token, UserTables, unknown, valid_name};
-use crate::state::access::permissions::KeyScope;
-use crate::state::access::permissions::ScopedGrant;
+use crate::state::access::permissions::{KeyScope, ScopedGrant};
 use crate::state::command::rejection::Denial;
 use crate::state::internal::internal_keys::{InternalChanges, InternalKey};
 use crate::state::level::Level;

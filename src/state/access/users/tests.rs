@@ -5,10 +5,9 @@ mod edits;
 use super::tables::{ROLES_MAX, USER_TOKENS_MAX};
 use super::*;
 use crate::state::command::{Command, Operation};
-use crate::state::load;
 use crate::state::{
     Batch, Compare, CompareOperator, CompareTarget, Credential, KeyScope, Outcome, Rejection, Reply, StateConfig,
-    StateMachine, Txn, TxnOp,
+    StateMachine, Txn, TxnOp, load,
 };
 use crate::storage::MemoryEngine;
 use crate::test_support::golden;

@@ -41,7 +41,7 @@ pub(crate) async fn connect(path: &Path) -> io::Result<TcpStream> {
     into_tcp_stream(UnixStream::connect(path).await?)
 }
 
-/// The released type `tls::Stream` can hold only a `TcpStream`. Reading, writing, peeking and closing are the same
+/// `tls::Stream` holds a `TcpStream`, also for a Unix socket. Reading, writing, peeking and closing are the same
 /// system calls for every stream socket. Only addresses and TCP options return errors.
 pub(super) fn into_tcp_stream(stream: UnixStream) -> io::Result<TcpStream> {
     TcpStream::from_std(OwnedFd::from(stream.into_std()?).into())

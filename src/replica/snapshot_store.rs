@@ -164,9 +164,6 @@ impl SnapshotHandle {
         }
         count_voters(&meta.membership)?;
         let sha256 = sha256.map_or_else(OnceLock::new, OnceLock::from);
-        let corrupt = AtomicBool::new(false);
-        let outgrown = AtomicBool::new(false);
-        let preloaded = Mutex::default();
         let folder = folder.map(|folder| LinkedFolder::new(folder.path(&path, &meta), folder));
         Ok(Self(Arc::new(SnapshotFile {
             path,
@@ -176,15 +173,15 @@ impl SnapshotHandle {
             sha256,
             estimated_value_bytes: OnceLock::new(),
             exported_bytes: OnceLock::new(),
-            corrupt,
+            corrupt: AtomicBool::new(false),
             lacks_values: AtomicBool::new(false),
-            outgrown,
-            preloaded,
+            outgrown: AtomicBool::new(false),
+            preloaded: Mutex::default(),
         })))
     }
 
-    /// The file's path. A large store's file needs the folder of value files beside it. `Node::snapshot` returns a file
-    /// that can be copied alone.
+    /// The file's path. A large store's file needs the folder of value files beside it. [`Self::export`] reads a form
+    /// that is self-contained.
     pub fn path(&self) -> &Path {
         &self.0.path
     }
@@ -508,11 +505,6 @@ impl SnapshotStore {
     ///
     /// # Errors
     /// The file is corrupt, belongs to another cluster, or does not match the announced digest.
-    pub(crate) fn adopt(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
-        self.verify_and_adopt(incoming, Fingerprint::File(sha256))
-    }
-
-    /// Like [`Self::adopt`], for either kind of announcement.
     pub(crate) fn verify_and_adopt(
         &self,
         incoming: &Path,
@@ -522,8 +514,8 @@ impl SnapshotStore {
         self.adopt_with(incoming, summary.meta, (summary.file_bytes, summary.sha256), announced)
     }
 
-    /// Like [`Self::adopt`], for the copy of a file that a member has verified. The same SHA-256 proves it valid, so
-    /// its records need not be decoded before they are loaded.
+    /// Like [`Self::verify_and_adopt`], for the copy of a file that a member has verified. The same SHA-256 proves it
+    /// valid, so its records need not be decoded before they are loaded.
     pub(crate) fn adopt_copy(&self, incoming: &Path, sha256: [u8; 32]) -> Result<SnapshotHandle, SnapshotStoreError> {
         let io = |source| SnapshotStoreError::Dir { path: incoming.display().to_string(), source };
         self.adopt_with(
@@ -534,7 +526,8 @@ impl SnapshotStore {
         )
     }
 
-    /// Like [`Self::adopt`], for a file that was verified while it was loaded. The handle holds the loaded state.
+    /// Like [`Self::verify_and_adopt`], for a file that was verified while it was loaded. The handle holds the loaded
+    /// state.
     pub(crate) fn adopt_preloaded(
         &self,
         incoming: &Path,
@@ -605,7 +598,7 @@ impl SnapshotStore {
         let mut from = snapshot::export(snapshot.path()).map_err(io)?;
         let mut to = DataFile::create(&incoming).map_err(io)?;
         std::io::copy(&mut from, &mut to).and_then(|_| to.sync_all()).map_err(io)?;
-        self.adopt(&incoming, snapshot.export_digest()?.1).map(drop)
+        self.verify_and_adopt(&incoming, Fingerprint::File(snapshot.export_digest()?.1)).map(drop)
     }
 
     /// Quarantines the files that were found corrupt, for an operator to inspect.
@@ -721,7 +714,7 @@ mod tests {
         let store = SnapshotStore::open(&own, ClusterId::new(7)).unwrap();
         let incoming = own.join("incoming-00.part");
         std::fs::copy(foreign.path(), &incoming).unwrap();
-        let refused = store.adopt(&incoming, digest).unwrap_err();
+        let refused = store.verify_and_adopt(&incoming, Fingerprint::File(digest)).unwrap_err();
         assert!(matches!(refused, SnapshotStoreError::OtherCluster { .. }), "{refused}");
         assert!(store.newest().is_none());
         let names: Vec<_> = std::fs::read_dir(&own).unwrap().map(|entry| entry.unwrap().file_name()).collect();

@@ -228,15 +228,6 @@ impl NodeTls {
         is_allowed
     }
 
-    /// Starts TLS on a connection to another member. Also returns the name in that member's certificate.
-    ///
-    /// # Errors
-    /// As [`Self::accept_client`].
-    pub async fn connect_to_member(&self, stream: TcpStream) -> io::Result<(Stream, String)> {
-        let (stream, name) = self.connect_to_peer("", stream).await?;
-        Ok((stream, name.ok_or(io::ErrorKind::PermissionDenied)?))
-    }
-
     /// Starts TLS on a connection to the member at `host`. Also returns its name, if its certificate proves it.
     pub(crate) async fn connect_to_peer(&self, host: &str, stream: TcpStream) -> io::Result<(Stream, Option<String>)> {
         let host = if self.knows_names() { "member" } else { host };
@@ -257,7 +248,7 @@ impl NodeTls {
         Ok(Some(names::member(certificate).map_err(io::Error::other)?.node.to_string()))
     }
 
-    /// Whether an error of [`Self::connect_to_member`] means that the peer does not use TLS: it hung up, or sent something else.
+    /// Whether an error of [`Self::connect_to_peer`] means that the peer does not use TLS: it hung up, or sent something else.
     #[must_use]
     pub fn is_plaintext_peer(error: &io::Error) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};

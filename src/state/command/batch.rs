@@ -52,8 +52,7 @@ impl Command {
     }
 }
 
-/// Batch formats. A batch uses the oldest one that can hold its operations, so that older binaries can read everything
-/// they can apply. The first four are postcard of `Vec<Command>`.
+/// Batch formats. The first four are postcard of `Vec<Command>`.
 const BATCH_OF_TXNS: u8 = 1;
 const BATCH_WITH_TARGETS: u8 = 2;
 const BATCH_WITH_COMPACTION: u8 = 3;

@@ -15,7 +15,6 @@ use super::view::StateView;
 use super::view_query::QueryError;
 use crate::state::access::caller::Principal;
 use crate::state::command::{Compare, CompareOperator, CompareTarget, Txn, TxnOp};
-use crate::state::level::Level;
 use crate::state::mvcc::schema::{Applied, stored_key};
 use crate::state::mvcc::space::{LiveValue, RecordSpace};
 use crate::storage::Error;
@@ -27,7 +26,7 @@ use crate::types::{KeyRange, LeaseId, Revision, Selector};
 const EXAMINED_KEYS_MAX: usize = 20 * CHUNK_ROWS;
 const COMPARED_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The most keys and new leases of an all-or-nothing undo, from [`Level::LARGE_TXNS`] on.
+/// The most keys and new leases of an all-or-nothing undo.
 pub(crate) const ALL_OR_NOTHING_KEYS_MAX: usize = 10_000;
 
 /// Which changes after the target revision are undone.
@@ -327,7 +326,7 @@ impl Planner<'_> {
 
     /// Whether a whole undo of this size is written in one transaction.
     fn fits_transaction(&self, size: BatchSize) -> bool {
-        if self.undo.options.is_all_or_nothing && self.applied.level >= Level::LARGE_TXNS {
+        if self.undo.options.is_all_or_nothing {
             return size.operations <= ALL_OR_NOTHING_KEYS_MAX && size.bytes <= TXN_BYTES_MAX;
         }
         size.fits_transaction()
@@ -355,11 +354,9 @@ impl Planner<'_> {
             let value = old.map(|old| self.space.value(key, old)).transpose()?;
             let key = stored_key(key.clone())?;
             let txn = &mut self.page.txn;
-            txn.compares.push(if current.is_none() && self.applied.level >= Level::UNCHANGED_GUARDS {
-                Compare::unchanged_since(key.clone(), self.undo.preview)
-            } else {
-                let target = CompareTarget::ModRevision(current.unwrap_or_default());
-                Compare { key: key.clone(), target, operator: CompareOperator::Equal }
+            txn.compares.push(match current.map(CompareTarget::ModRevision) {
+                Some(target) => Compare { key: key.clone(), target, operator: CompareOperator::Equal },
+                None => Compare::unchanged_since(key.clone(), self.undo.preview),
             });
             txn.success.extend(grant.map(|(lease, ttl_ms)| TxnOp::Grant { lease, ttl_ms }));
             txn.success.push(match (value, lease) {

@@ -234,9 +234,7 @@ impl StateView {
         let next_slash = |key: &[u8]| key[depth..].iter().position(|byte| *byte == b'/').map(|at| depth + at);
         let mut range = prefix.clone();
         for _ in 0..keys_max.div_ceil(PAGE_KEYS) {
-            let read =
-                RangeRead { range, order: Order::Ascending, limit: PAGE_KEYS, bytes_max: usize::MAX, keys_only: true };
-            let page = self.range(&read)?;
+            let page = self.range(&RangeRead { limit: PAGE_KEYS, ..RangeRead::keys(range) })?;
             let next = page.records.last().filter(|_| page.more).map(|last| {
                 let key = &last.key.as_bytes()[..];
                 // `0` follows `/`, so this skips the rest of a nested prefix.

@@ -263,7 +263,7 @@ struct Prologue {
 }
 
 fn prologue<E>(meta: &SnapshotMeta) -> Result<Prologue, WriteError<E>> {
-    let frame = encode_header(meta)?;
+    let frame = encode_header(meta, None)?;
     let used = PREAMBLE_BYTES + frame.len() + BLOCK_HEAD_BYTES;
     let Some(padding_len) = HEADER_RESERVED_BYTES.checked_sub(used) else {
         return Err(WriteError::HeaderTooLarge(frame.len()));

@@ -97,7 +97,7 @@ fn read_all(bytes: &[u8]) -> Result<Vec<VersionedRecord>, SnapshotError> {
 fn assembled(records: &[VersionedRecord], blocks: impl FnOnce(&mut Encoder<Vec<u8>>)) -> Vec<u8> {
     let meta = meta_of(records);
     let mut encoder = Encoder::new(Vec::new()).unwrap();
-    encoder.header(&encode_header::<!>(&meta).unwrap()).unwrap();
+    encoder.header(&encode_header::<!>(&meta, None).unwrap()).unwrap();
     blocks(&mut encoder);
     let mut totals = RecordTotals::new(RecordOrder::Revision);
     for record in records {
@@ -362,9 +362,9 @@ fn header_version_three_holds_the_backup_targets() {
     let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((&written.meta, verify(&path).unwrap()), (&meta, written.clone()));
     assert_eq!(inspect(&path).unwrap().applied().targets, meta.targets);
-    let header = encode_header::<!>(&meta).unwrap();
+    let header = encode_header::<!>(&meta, None).unwrap();
     let stored = golden::check("snapshot-header-v3", [("header", header)]);
-    assert_eq!((stored["header"][4], encode_header::<!>(&plain).unwrap()[4]), (3, 2));
+    assert_eq!((stored["header"][4], encode_header::<!>(&plain, None).unwrap()[4]), (3, 2));
     // A header of version 3 without the targets is corrupt.
     let body = postcard::to_vec(&plain).unwrap();
     let frame = framed::seal(HEADER_MAGIC, 3, &body);
@@ -385,7 +385,7 @@ fn from_level_two_on_the_header_has_the_hash_of_compacted_records() {
     let written = write(&path, &meta, live_keys(&records), infallible(&records)).unwrap();
     assert_eq!((&written.meta, verify(&path).unwrap()), (&meta, written.clone()));
     assert_eq!(inspect(&path).unwrap().applied(), applied);
-    let header = encode_header::<!>(&meta).unwrap();
+    let header = encode_header::<!>(&meta, None).unwrap();
     let stored = golden::check("snapshot-header-v4", [("header", header)]);
     assert_eq!(stored["header"][4], 4);
 }
@@ -407,7 +407,7 @@ fn from_level_three_on_the_header_has_the_internal_revision_and_internal_records
     let at = header_bytes(&meta).len();
     let next = at + BLOCK_HEAD_BYTES + head(at).stored_len as usize;
     assert_eq!([at, next].map(|at| (head(at).section, head(at).items)), [(1, 6), (3, 1)]);
-    let stored = golden::check("snapshot-header-v5", [("header", encode_header::<!>(&meta).unwrap())]);
+    let stored = golden::check("snapshot-header-v5", [("header", encode_header::<!>(&meta, None).unwrap())]);
     assert_eq!(stored["header"][4], 5);
     // Corrupt: an internal revision above the header's, and records in the wrong section.
     for (section, record) in [(3, put("\x01n", JSON_INTEGER_MAX + 3, "")), (3, put("n", 9, "")), (1, internal)] {
@@ -492,7 +492,7 @@ fn the_parts_of_a_file_have_the_documented_sizes() {
 }
 
 fn header_bytes(meta: &SnapshotMeta) -> Vec<u8> {
-    let frame = encode_header::<!>(meta).unwrap();
+    let frame = encode_header::<!>(meta, None).unwrap();
     [&encode_preamble(frame.len() as u32)[..], &frame].concat()
 }
 

@@ -166,7 +166,7 @@ impl<W: Write> RecordEncoder<W> {
     /// Writes the header. Only a shared snapshot has a `folder`.
     pub(super) fn new<E>(out: W, meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Self, WriteError<E>> {
         let mut encoder = Encoder::new(out).map_err(stream_failed)?;
-        encoder.header(&encode_header_with(meta, folder)?).map_err(stream_failed)?;
+        encoder.header(&encode_header(meta, folder)?).map_err(stream_failed)?;
         let block = Vec::with_capacity(BLOCK_TARGET_BYTES + BLOCK_TARGET_BYTES / 4);
         Ok(Self {
             encoder,
@@ -217,12 +217,8 @@ impl<W: Write> RecordEncoder<W> {
     }
 }
 
-/// The header frame of a self-contained snapshot.
-pub(super) fn encode_header<E>(meta: &SnapshotMeta) -> Result<Vec<u8>, WriteError<E>> {
-    encode_header_with(meta, None)
-}
-
-fn encode_header_with<E>(meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Vec<u8>, WriteError<E>> {
+/// The header frame. A self-contained snapshot has no `folder`.
+pub(super) fn encode_header<E>(meta: &SnapshotMeta, folder: Option<ValueFolder>) -> Result<Vec<u8>, WriteError<E>> {
     // Writing to a `Vec` can't fail, and these types always serialize.
     let mismatch = |error: postcard::SerializerError<_, _>| WriteError::Mismatch(error.to_string());
     let mut body = postcard::to_vec(meta).map_err(mismatch)?;

@@ -89,7 +89,7 @@ pub(super) struct Leaf {
 }
 
 /// The leaves of all trees at the last flush.
-pub(super) fn read_leaves(store: &Path) -> io::Result<Vec<Leaf>> {
+fn read_leaves(store: &Path) -> io::Result<Vec<Leaf>> {
     let files = (1..LISTING_ATTEMPTS).fold(read_metadata(store), |read, _| read.or_else(|_| read_metadata(store)))?;
     let mut by_id = HashMap::new();
     for file in files {
@@ -99,7 +99,7 @@ pub(super) fn read_leaves(store: &Path) -> io::Result<Vec<Leaf>> {
 }
 
 /// The slot size of each slab in a folder, ascending.
-pub(super) fn slot_sizes(slabs: &Path) -> io::Result<Vec<u64>> {
+fn slot_sizes(slabs: &Path) -> io::Result<Vec<u64>> {
     let names = fs::read_dir(slabs)?.flatten();
     let mut sizes: Vec<u64> = names.filter_map(|slab| slab.file_name().to_str()?.parse().ok()).collect();
     sizes.sort_unstable();
@@ -107,7 +107,7 @@ pub(super) fn slot_sizes(slabs: &Path) -> io::Result<Vec<u64>> {
 }
 
 /// The rank of a location's slab by size, and its slot.
-pub(super) fn rank_and_slot(location: u64) -> Option<(usize, u64)> {
+fn rank_and_slot(location: u64) -> Option<(usize, u64)> {
     Some(((location >> 56).checked_sub(1)? as usize, location & (u64::MAX >> 8)))
 }
 

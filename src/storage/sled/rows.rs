@@ -78,10 +78,6 @@ impl RowEngine {
 /// Applies the puts in one sled batch, then the deletes one by one, so that empty leaves are merged (see
 /// `storage::sled`).
 fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
-    if let Some(puts) = as_sorted_puts(batch) {
-        db.check_error()?;
-        return db.apply_batch(puts);
-    }
     // Puts and deletes are applied separately below, so keep only the last write of each key.
     let last: BTreeMap<&[u8], Option<&[u8]>> = batch
         .iter()
@@ -105,22 +101,6 @@ fn apply(db: &Db, batch: &Batch) -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The batch for sled, if it has only puts of distinct keys in order, as checkpoints nearly always write.
-fn as_sorted_puts(batch: &Batch) -> Option<::sled::Batch> {
-    let mut puts = ::sled::Batch::default();
-    let mut last = None;
-    // In reverse, because the batch is a B-tree whose nodes are searched from the left. A new smallest key is found
-    // fastest.
-    for write in batch.iter().rev() {
-        let Write::Put(key, value) = write else { return None };
-        if last.replace(key).is_some_and(|last| last <= key) {
-            return None;
-        }
-        puts.insert(&key[..], &value[..]);
-    }
-    Some(puts)
 }
 
 impl Engine for RowEngine {

@@ -53,7 +53,8 @@ async fn handshake(caller: &NodeTls, listener: &NodeTls) -> (io::Result<String>,
     let stream = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
     let (incoming, _) = port.accept().await.unwrap();
     let calls = async {
-        let (mut stream, name) = caller.connect_to_member(stream).await?;
+        let (mut stream, name) = caller.connect_to_peer("", stream).await?;
+        let name = name.ok_or(io::ErrorKind::PermissionDenied)?;
         stream.write_all(b"?").await?;
         stream.flush().await?;
         stream.read_u8().await.map(|_| name)

@@ -214,8 +214,8 @@ async fn connected() -> (TcpStream, TcpStream) {
 async fn are_peers(caller: &NodeTls, called: &NodeTls) -> bool {
     let (from, to) = connected().await;
     let (calling, accepting) =
-        tokio::join!(Box::pin(caller.connect_to_member(from)), Box::pin(called.accept_member(to)));
-    calling.is_ok() && accepting.is_ok()
+        tokio::join!(Box::pin(caller.connect_to_peer("", from)), Box::pin(called.accept_member(to)));
+    calling.is_ok_and(|(_, name)| name.is_some()) && accepting.is_ok()
 }
 
 /// The user that a node takes a client for.

@@ -14,17 +14,13 @@ use crate::node::{ArchiveConfig, DeclarationParser, OffsiteRule};
 /// The maximum number of backup targets.
 const BACKUPS_MAX: usize = 16;
 
-/// Validates all backup settings.
-pub(super) fn archive(settings: &NodeSettings) -> Result<ArchiveConfig, ConfigError> {
-    validate(settings, Lookup::Now)
-}
-
-/// Like [`archive`], but does not resolve credentials, so that missing ones affect only their own target.
+/// Like [`validate`], but does not resolve credentials, so that missing ones affect only their own target.
 pub(crate) fn archive_config(settings: &NodeSettings) -> Result<ArchiveConfig, ConfigError> {
     validate(settings, Lookup::Later)
 }
 
-fn validate(settings: &NodeSettings, lookup: Lookup) -> Result<ArchiveConfig, ConfigError> {
+/// Validates all backup settings.
+pub(super) fn validate(settings: &NodeSettings, lookup: Lookup) -> Result<ArchiveConfig, ConfigError> {
     let blocks = settings.backup.as_deref().unwrap_or_default();
     if blocks.len() > BACKUPS_MAX {
         return invalid(format!("{} [[backup]] blocks are given; the maximum is {BACKUPS_MAX}", blocks.len()));

@@ -317,7 +317,7 @@ impl ResolvedConfig {
             tuning: tuning(&settings, rtt, &memory)?,
             memory,
             response_memory: settings.in_flight_bytes_max.unwrap_or(memory.shares().responses),
-            archive: archive::archive(&settings)?,
+            archive: archive::validate(&settings, backup::Lookup::Now)?,
             verify: verify_config(&settings)?,
             history: settings.history.map_or_else(History::default, |kept| kept.0),
             syncs: settings.sync.clone().unwrap_or_default(),

@@ -294,11 +294,8 @@ impl FromStr for InitialCluster {
 
 impl fmt::Display for InitialCluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (position, member) in self.0.iter().enumerate() {
-            let comma = if position == 0 { "" } else { "," };
-            write!(f, "{comma}{}={}", member.name, member.peer_addr)?;
-        }
-        Ok(())
+        let members = self.0.iter().map(|member| format!("{}={}", member.name, member.peer_addr));
+        f.write_str(&members.collect::<Vec<_>>().join(","))
     }
 }
 

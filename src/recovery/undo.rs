@@ -86,7 +86,30 @@ impl Undo<'_> {
         preview: &Preview,
         interrupted: impl Future<Output = ()>,
     ) -> Result<Totals, Error> {
-        write_all(self.client, &self.query, preview.totals.writes(), interrupted).await
+        let Self { client, query, .. } = self;
+        let planned = preview.totals.writes();
+        let mut totals = Totals::default();
+        let mut cursor = None::<String>;
+        let mut interrupted = Box::pin(interrupted);
+        let resume = format!("to resume, run the command with {} as its moment", pinned_options(query));
+        let Error { kind, message } = loop {
+            let written = tokio::select! {
+                written = Box::pin(write_batch(client, query, cursor.as_deref())) => written,
+                () = &mut interrupted => {
+                    break Error::unavailable("interrupted; the last batch may have been written").with(&resume);
+                }
+            };
+            match written.map(|page| totals.add(page)) {
+                Ok(None) => return Ok(totals),
+                Ok(next) => cursor = next,
+                Err(error) if error.code() == Some(Code::RevisionCompacted) => break too_old(query),
+                Err(error) if query.all_or_nothing && error.code() == Some(Code::Conflict) => return Err(error.into()),
+                Err(error) => break Error::from(error).with(&resume),
+            }
+        };
+        // The node's message is about one batch, and earlier batches stay written.
+        let error = Error { kind, message: message.replace("nothing was changed", "this batch was not written") };
+        Err(error.with(&format!("{} of {planned} keys are confirmed as written", totals.writes())))
     }
 
     /// Fails if the `result` lacks keys that the operator expects to be back.
@@ -183,36 +206,6 @@ async fn write_batch(client: &Client, query: &UndoQuery, cursor: Option<&str>) -
         }
     }
     first
-}
-
-async fn write_all(
-    client: &Client,
-    query: &UndoQuery,
-    planned: u64,
-    interrupted: impl Future<Output = ()>,
-) -> Result<Totals, Error> {
-    let mut totals = Totals::default();
-    let mut cursor = None::<String>;
-    let mut interrupted = Box::pin(interrupted);
-    let resume = format!("to resume, run the command with {} as its moment", pinned_options(query));
-    let Error { kind, message } = loop {
-        let written = tokio::select! {
-            written = Box::pin(write_batch(client, query, cursor.as_deref())) => written,
-            () = &mut interrupted => {
-                break Error::unavailable("interrupted; the last batch may have been written").with(&resume);
-            }
-        };
-        match written.map(|page| totals.add(page)) {
-            Ok(None) => return Ok(totals),
-            Ok(next) => cursor = next,
-            Err(error) if error.code() == Some(Code::RevisionCompacted) => break too_old(query),
-            Err(error) if query.all_or_nothing && error.code() == Some(Code::Conflict) => return Err(error.into()),
-            Err(error) => break Error::from(error).with(&resume),
-        }
-    };
-    // The node's message is about one batch, and earlier batches stay written.
-    let error = Error { kind, message: message.replace("nothing was changed", "this batch was not written") };
-    Err(error.with(&format!("{} of {planned} keys are confirmed as written", totals.writes())))
 }
 
 /// The options that select the same preview again.

@@ -56,7 +56,7 @@ pub struct Head {
 }
 
 /// The objects in one cluster's archive, according to its manifest chain.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Catalogue {
     cluster: ClusterId,
     head: Option<Head>,
@@ -78,16 +78,7 @@ impl Catalogue {
     /// The catalogue of a cluster that has archived nothing.
     #[must_use]
     pub fn empty(cluster: ClusterId) -> Self {
-        Self {
-            cluster,
-            head: None,
-            objects: BTreeMap::new(),
-            began: None,
-            begin: 0,
-            is_encrypted_at_rest: false,
-            is_copy: false,
-            keep: None,
-        }
+        Self { cluster, ..Self::default() }
     }
 
     /// A catalogue of these objects, without a manifest chain.

@@ -209,7 +209,7 @@ pub(in crate::backup) async fn missing(
 pub async fn clusters(repository: &Repository) -> Result<Vec<ClusterId>, MarkerError> {
     check(repository).await?;
     let mut clusters: Vec<ClusterId> =
-        repository.folders().await?.iter().filter_map(|folder| layout::cluster_of(folder)).collect();
+        repository.top().await?.0.iter().filter_map(|folder| layout::cluster_of(folder)).collect();
     clusters.sort_unstable();
     Ok(clusters)
 }

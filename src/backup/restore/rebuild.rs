@@ -271,19 +271,16 @@ pub(crate) fn replay_with(
         };
         let closing = CheckpointerGuard(checkpointer);
         let mut replay = Replay::new(target);
-        let applied =
-            waiting.iter().try_for_each(|step| match replay.take(machine, step?, &mut seen, apply_entry)? {
-                Flow::Continue => Ok(()),
-                Flow::Stop => Err(ReplayStop::TargetReached),
-            });
+        let stopped = waiting
+            .iter()
+            .map(|step| replay.take(machine, step?, &mut seen, apply_entry))
+            .find(|flow| !matches!(flow, Ok(Flow::Continue)));
         drop(waiting);
         drop(closing);
         // Return a disk error first, because it explains any other failure.
         checkpointing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        match applied {
-            Ok(()) | Err(ReplayStop::TargetReached) => replay.finish(machine),
-            Err(ReplayStop::Failed(error)) => Err(error),
-        }
+        stopped.transpose()?;
+        replay.finish(machine)
     })
 }
 
@@ -293,18 +290,6 @@ struct CheckpointerGuard(Checkpointer);
 impl Drop for CheckpointerGuard {
     fn drop(&mut self) {
         self.0.close();
-    }
-}
-
-/// Why a replay stopped applying entries.
-enum ReplayStop {
-    TargetReached,
-    Failed(RebuildError),
-}
-
-impl<E: Into<RebuildError>> From<E> for ReplayStop {
-    fn from(error: E) -> Self {
-        Self::Failed(error.into())
     }
 }
 

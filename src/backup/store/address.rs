@@ -58,7 +58,8 @@ pub fn normal(text: &str) -> String {
 }
 
 /// The URL without the parts that may hold secrets.
-pub(super) fn redacted(text: &str) -> String {
+#[must_use]
+pub fn redacted(text: &str) -> String {
     match read(text) {
         Ok(mut url) if !url.cannot_be_a_base() => {
             let _ = url.set_password(None);

@@ -433,14 +433,6 @@ impl Repository {
         Ok(listed)
     }
 
-    /// The folders right below the prefix.
-    ///
-    /// # Errors
-    /// [`StoreError`].
-    pub async fn folders(&self) -> Result<Vec<String>, StoreError> {
-        self.top().await.map(|(folders, _)| folders)
-    }
-
     /// The folders and the objects right below the prefix.
     ///
     /// # Errors

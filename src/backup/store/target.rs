@@ -13,6 +13,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use url::Url;
 
+pub use super::address::redacted;
 use super::bucket::{self, Cloud};
 use super::repository::Repository;
 use super::{address, text_file};
@@ -188,12 +189,6 @@ fn folder(url: &Url, shown: &str, make: bool) -> Result<LocalFileSystem, TargetE
     }
     let store = LocalFileSystem::new_with_prefix(&path).map_err(|error| setup(error.to_string()))?;
     Ok(store.with_fsync(true))
-}
-
-/// The URL without the parts that may hold secrets.
-#[must_use]
-pub fn redacted(url: &str) -> String {
-    address::redacted(url)
 }
 
 /// Adds each default whose option is not set under any of its names, and is not superseded by another option.

@@ -71,7 +71,7 @@ async fn wait_until_serving(site: &Site<'_>, cluster: ClusterId) -> Result<Membe
     let began = clock::now();
     let mut noted = began;
     loop {
-        let described = nodes::describe(site, &site.member.peer_addr).await;
+        let described = nodes::describe(&site.transport, &site.member.peer_addr).await;
         let reason = match described.and_then(|node| serving_state(node, cluster, site.is_learner)) {
             Ok(state) => return Ok(state),
             Err(reason) => reason,

@@ -33,12 +33,7 @@ pub(in crate::recovery) struct Nodes {
     pub(in crate::recovery) unidentified: Vec<String>,
 }
 
-/// Asks one address.
-pub(super) async fn describe(site: &Site<'_>, peer_addr: &str) -> Result<NodeDescription, String> {
-    describe_at(&site.transport, peer_addr).await
-}
-
-async fn describe_at(transport: &TcpTransport, peer_addr: &str) -> Result<NodeDescription, String> {
+pub(super) async fn describe(transport: &TcpTransport, peer_addr: &str) -> Result<NodeDescription, String> {
     // Neither a slow name server nor a lost packet may make a running member look stopped.
     if let Ok((host, _)) = split_address(peer_addr) {
         let _ = Names::system().prepare(host, Server::Unverified).await;
@@ -62,7 +57,7 @@ async fn has_listener(address: &str) -> bool {
 pub(super) async fn wait_while_starting(site: &Site<'_>) {
     let deadline = clock::now() + START_TIMEOUT;
     while node::is_directory_in_use(&site.data_dir) && clock::now() < deadline {
-        if describe(site, &site.member.peer_addr).await.is_ok_and(|own| own.state.is_some()) {
+        if describe(&site.transport, &site.member.peer_addr).await.is_ok_and(|own| own.state.is_some()) {
             return;
         }
         tokio::time::sleep(POLL_PAUSE).await;
@@ -98,7 +93,7 @@ impl Nodes {
     }
 
     async fn add(&mut self, transport: &TcpTransport, addresses: &BTreeSet<String>) {
-        let responses = join_all(addresses.iter().map(|address| describe_at(transport, address))).await;
+        let responses = join_all(addresses.iter().map(|address| describe(transport, address))).await;
         for (address, response) in addresses.iter().zip(responses) {
             match response {
                 Ok(node) => self.all.push(node),

@@ -1,7 +1,8 @@
 //! `quorate backup keys check`: tries private keys on the objects of an archive.
 
+use futures::future::OptionFuture;
+
 use crate::backup::format::layout::is_encrypted;
-use crate::backup::format::manifest::Object;
 use crate::backup::format::seal::Identities;
 use crate::backup::store::repository::Repository;
 use crate::backup::store::transfer;
@@ -28,23 +29,15 @@ pub(crate) async fn check(
     let ends = segments.first().into_iter().chain(segments.last()).copied();
     let mut found = Vec::new();
     for object in catalogue.fulls().into_iter().chain(ends) {
-        found.push((object.name.clone(), decryption_status(repository, object, identities).await?));
+        let opened = is_encrypted(&object.name).then(|| transfer::opens(repository, object, identities));
+        let decryption = match OptionFuture::from(opened).await {
+            None => Decryption::NotEncrypted,
+            Some(Ok(())) => Decryption::Succeeds,
+            Some(Err(transfer::FetchError::Store(error))) => return Err(store_failure(repository, &error)),
+            Some(Err(error)) => Decryption::Fails(error.to_string()),
+        };
+        found.push((object.name.clone(), decryption));
     }
     found.dedup();
     Ok(found)
-}
-
-async fn decryption_status(
-    repository: &Repository,
-    object: &Object,
-    identities: &Identities,
-) -> Result<Decryption, Error> {
-    if !is_encrypted(&object.name) {
-        return Ok(Decryption::NotEncrypted);
-    }
-    match transfer::opens(repository, object, identities).await {
-        Ok(()) => Ok(Decryption::Succeeds),
-        Err(transfer::FetchError::Store(error)) => Err(store_failure(repository, &error)),
-        Err(error) => Ok(Decryption::Fails(error.to_string())),
-    }
 }

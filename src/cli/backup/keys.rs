@@ -11,7 +11,7 @@ use crate::backup::format::seal::Identities;
 use crate::cli::Failure;
 use crate::cli::support::connect::Global;
 use crate::cli::support::fields;
-use crate::recovery::verification::keys::{self, Decryption};
+use crate::recovery::verification::{Decryption, check_keys};
 
 /// Generate and check the keys of encrypted archives
 #[derive(Debug, clap::Subcommand)]
@@ -54,7 +54,7 @@ async fn check(global: &Global, archive: &ArchiveArgs) -> Result<(), Failure> {
         return Err(Failure::usage("give a private key file with --identity"));
     }
     let (repository, cluster) = archive.open(global).await?;
-    let found = keys::check(&repository, cluster, &identities).await?;
+    let found = check_keys(&repository, cluster, &identities).await?;
     let undecryptable = found.iter().filter(|(_, state)| matches!(state, Decryption::Fails(_))).count();
     let objects: Value =
         found.iter().map(|(name, state)| json!({ "name": name, "state": state_text(state) })).collect();

@@ -6,15 +6,13 @@
 //! for confirmation before [`PrefixRestore::write`].
 
 mod batches;
-mod difference;
 mod selective;
 mod writer;
 
 use std::path::PathBuf;
 
 use self::batches::{Batch, Survey};
-use self::difference::Comparison;
-use self::selective::SelectiveRestore;
+use self::selective::{Comparison, SelectiveRestore};
 use self::writer::Writer;
 use super::archive::replay::{ArchiveSource, blocking};
 use super::error::Error;

@@ -12,6 +12,10 @@ use crate::codec::invisible::is_invisible;
 /// The only characters that `java.util.Properties` treats as whitespace.
 const SPACES: [char; 3] = [' ', '\t', '\u{c}'];
 
+/// UTF-8 that is read as UTF-16 becomes one line without an ASCII character, which Java would take for a name.
+const GARBLED_ERROR: &str = "the line has no '=', and may be in another encoding; save the whole file as UTF-8, or check \
+                             'import --encoding'. For an empty value, add '='";
+
 fn trim_start(text: &str) -> &str {
     text.trim_start_matches(SPACES)
 }
@@ -82,6 +86,7 @@ pub(super) fn read(text: &str, selection: &Selection) -> Result<Parsed, String> 
                 parsed.errors.push(error(&line, "only # and ! begin a comment; put # before each line of this one"));
             }
             (Ok(name), Ok(_)) if name.is_empty() => parsed.errors.push(error(&line, "the name is missing")),
+            _ if !line.bytes().any(|byte| byte.is_ascii()) => parsed.errors.push(error(&line, GARBLED_ERROR)),
             (Ok(name), Ok(value)) => parsed.push(name, value, number),
             (Err((slice, reason)), _) | (_, Err((slice, reason))) => parsed.errors.push(error(slice, &reason)),
         }

@@ -59,6 +59,19 @@ fn text_with_nuls_is_never_misread() {
 }
 
 #[test]
+fn other_text_that_is_also_valid_utf16_is_rejected() {
+    for (name, text) in FILES {
+        let (first, rest) = text.split_at(text.find('\n').unwrap() + 1);
+        let mut appended = [utf16(&format!("\u{feff}{first}")), rest.into()].concat();
+        appended.resize(appended.len().next_multiple_of(2), b'\n');
+        assert!(parse(name, &appended).unwrap_err().contains("line 2"), "{name}");
+        assert!(parse_in(name, utf16(text), UTF_16BE).is_err(), "{name}");
+    }
+    assert!(parse_in("a.properties", "a=1\nb=2\n", UTF_16LE).unwrap_err().contains("import --encoding"));
+    assert_reads("a.properties", utf16("\u{feff}名前=\nflag\n"), &["名前=", "flag="], "");
+}
+
+#[test]
 fn a_byte_order_mark_must_agree_with_the_named_encoding() {
     let marked = "\u{feff}a=ü\n";
     let big_endian: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();

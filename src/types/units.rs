@@ -80,9 +80,6 @@ impl Quantity {
             Self::Rate if ["Kb", "Mb", "Gb"].iter().any(|unit| has_unit(text, unit)) => {
                 Some(format!("'{text}' is read as bytes per second, not bits; write '{}'", text.replace('b', "B")))
             }
-            Self::Time if lacks_zone(text.trim()) => {
-                Some(format!("'{text}' has no time zone, and is read as UTC; add Z, or an offset such as +01:00"))
-            }
             _ => None,
         }
     }
@@ -175,7 +172,7 @@ pub(crate) fn format_duration(duration: Duration) -> String {
 }
 
 /// Parses a time as logs and databases print it: a date, a time of day, and `Z`, `UTC` or an offset. The digits after
-/// the milliseconds are dropped.
+/// the milliseconds are dropped. A time without a zone may be local, so it is an error.
 pub(crate) fn parse_time(text: &str) -> Result<WallTime, InvalidValue> {
     let parse = || {
         let text = text.trim();
@@ -185,7 +182,6 @@ pub(crate) fn parse_time(text: &str) -> Result<WallTime, InvalidValue> {
         let offset_seconds = match (pieces.to_numeric_offset().map(|offset| offset.seconds()), before_utc) {
             (Some(seconds), None) => seconds,
             (Some(0) | None, Some(_)) => 0,
-            (None, None) if lacks_zone(text) => 0,
             _ => return None,
         };
         let local = pieces.date().to_datetime(pieces.time()?);
@@ -196,13 +192,6 @@ pub(crate) fn parse_time(text: &str) -> Result<WallTime, InvalidValue> {
             "it must be a time since 1970 with Z, UTC or an offset, like 2026-11-20T09:30:00Z or 2026-11-20 10:30:00+01",
         )
     })
-}
-
-/// Whether the text has the only form of a time that needs no zone, and means UTC: `2026-11-20 09:30:00`, with an
-/// optional fraction.
-fn lacks_zone(text: &str) -> bool {
-    let seconds = text.get(16..).and_then(|rest| rest.strip_prefix(':'));
-    seconds.is_some_and(|seconds| seconds.chars().all(|character| character.is_ascii_digit() || character == '.'))
 }
 
 /// The date and time in UTC. A wrong clock can exceed the year 9999, and gives the end of that year.
@@ -342,6 +331,8 @@ mod tests {
             "2027-01-08",
             "2027-01-08 UTC",
             "2027-01-08 14:05",
+            "2027-01-08 14:05:09",
+            "2027-01-08T14:05:09.120",
             "2027-01-08 14:05:09,120",
             "2027-01-08 14:05:09.120 01",
             "2027-01-08 14:05:09 CET",
@@ -352,14 +343,6 @@ mod tests {
             "1970-01-01T00:30:00+01:00",
         ] {
             assert!(parse_time(text).unwrap_err().to_string().contains("with Z, UTC or an offset"), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_complete_time_without_a_zone_is_in_utc_and_gets_a_warning() {
-        for (text, millis) in [("2027-01-08 14:05:09", 0), ("2027-01-08T14:05:09.120", 120)] {
-            assert_eq!(parse_time(text), Ok(WallTime::new(TIME_MS + millis)), "{text}");
-            assert!(Quantity::Time.ambiguity(text).unwrap().contains("has no time zone"), "{text}");
         }
     }
 

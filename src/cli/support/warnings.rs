@@ -64,7 +64,6 @@ mod tests {
             ("quorate sync add h --to http://h --data a/ --hold 30m", "--hold: '30m' is read as a size of 30 MB"),
             ("quorate sync add s --from http://h:1 --data a/ --verify 5M", "--verify: '5M' is read as 5months"),
             ("quorate audit search --since 5M", "--since: '5M' is read as 5months"),
-            ("quorate changes --since 2027-01-08T14:05:09", "--since: '2027-01-08T14:05:09' has no time zone"),
             ("quorate serve --history 30m", "--history: '30m' is read as 30 minutes"),
             ("quorate serve --catchup-limit 100Mb/s", "--catchup-limit: '100Mb/s' is read as bytes"),
         ] {

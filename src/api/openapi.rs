@@ -124,9 +124,13 @@ fn describe_schemas(schemas: &mut Value) {
         ("TxnGet", "order", "SortOrder"),
         ("TxnGet", "sort", "SortTarget"),
     ] {
+        let property = &mut schemas[owner]["properties"][field];
+        // utoipa joins a required enum with an object that holds the field's description. No value satisfies both.
+        if let Some(mut parts) = property.get_mut("allOf").map(Value::take) {
+            *property = json!({ "oneOf": [parts[0].take()], "description": parts[1]["description"].take() });
+        }
         // An inlined enum is the first alternative, before `null` if the field is optional.
-        let alternatives = schemas[owner]["properties"][field]["oneOf"].as_array_mut();
-        if let Some(inlined) = alternatives.and_then(|alternatives| alternatives.first_mut()) {
+        if let Some(inlined) = property.pointer_mut("/oneOf/0") {
             let schema = std::mem::replace(inlined, reference(name));
             schemas[name] = schema;
         }
@@ -305,6 +309,9 @@ mod tests {
         {
             assert_eq!(schemas[name]["enum"][0], first, "{name}");
         }
+        let operator = &schemas["Compare"]["properties"]["op"];
+        assert_eq!(operator["oneOf"], serde_json::json!([super::reference("CompareOperator")]));
+        assert!(operator["description"].is_string() && operator.get("allOf").is_none(), "{operator}");
     }
 
     #[test]

@@ -288,18 +288,11 @@ impl Survivor {
     /// [`RecoverError`]. With [`RecoverError::Directory`] the swap may have begun; open the directory again to find
     /// out.
     pub async fn recover(&self, options: &RecoverOptions) -> Result<NewCluster, RecoverError> {
-        let (founder, made, swap) = self.prepare(options).await?;
-        swap.finish()?;
-        Ok(NewCluster { founder, made: Some(made), aside: old_data_folder(&swap) })
-    }
-
-    /// Builds the new data without touching the old.
-    async fn prepare(&self, options: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
         self.permits(options)?;
         let recovery = PendingRecovery::begin(self, options)?;
         let mut state = recovery.load(&self.survey, self.survey.last.index).await?;
         state.replaces_parent = self.replaces_parent;
-        recovery.complete(state, RevisionBump::By(options.skipped_revisions)).await
+        recovery.finish(state, RevisionBump::By(options.skipped_revisions)).await
     }
 
     /// Reads what is needed to compare the data with archives.

@@ -16,6 +16,15 @@ use crate::transport::memory::Network;
 /// How long anything may take before a test fails.
 const TEST_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 
+impl Survivor {
+    /// Builds the new data without touching the old.
+    async fn prepare(&self, options: &RecoverOptions) -> Result<(InitialMember, Recovered, Swap), RecoverError> {
+        let recovery = PendingRecovery::begin(self, options)?;
+        let state = recovery.load(&self.survey, self.survey.last.index).await?;
+        recovery.complete(state, RevisionBump::By(options.skipped_revisions)).await
+    }
+}
+
 /// The directory of the stopped member `id`.
 async fn stopped(id: u64, left: StoppedMember) -> TempDir {
     let dir = store_dir().unwrap();

@@ -6,9 +6,8 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-use super::{RestoreDirectory, RestoreError};
+use super::{BuildMemory, RestoreDirectory, RestoreError};
 use crate::backup::restore::rebuild;
 use crate::clock;
 use crate::node::datadir::directory::{Identity, write_identity};
@@ -20,15 +19,11 @@ use crate::node::lifecycle::recover::{FIRST_ID, NewCluster, another_cluster};
 use crate::raft::{self, InitialMember, RevisionBump};
 use crate::state::command::{Command, Operation};
 use crate::state::snapshot::{self, Draft};
-use crate::state::{Change, Level, LoadError, Outcome, Principal, StateConfig, StateMachine};
-use crate::storage::{self, SledConfig};
+use crate::state::{Change, Level, LoadError, Outcome, Principal, StateMachine};
+use crate::storage;
 use crate::types::{ClusterId, Key, LeaseId, LogIndex, LogPosition, Member, NodeId, Revision, Term};
 
-/// Memory in bytes: for pages that were read, pages that were written, the overlay, and the newest values.
-const PAGE_CACHE_BYTES: usize = 32 << 20;
-const WRITTEN_PAGES_BYTES: u64 = 128 << 20;
-const OVERLAY_BYTES: usize = 96 << 20;
-const VALUE_CACHE_BYTES: usize = 8 << 20;
+const MEMORY: BuildMemory = BuildMemory { read: 32 << 20, written: 128 << 20, overlay: 96 << 20, values: 8 << 20 };
 
 /// Builds a new member's data from imported revisions. Its methods block on the disk.
 pub(crate) struct ClusterBuilder {
@@ -66,10 +61,7 @@ impl ClusterBuilder {
         let preparation = swap::begin(directory.0.path())?;
         let folder = raft::first_engine(&preparation.path())?;
         let draft = raft::begin_snapshot(&preparation.path())?;
-        let config =
-            SledConfig { cache_bytes: PAGE_CACHE_BYTES, pinned_bytes: WRITTEN_PAGES_BYTES, ..SledConfig::default() };
-        let engine = Arc::from(storage::open(&folder, &config)?);
-        let state = StateConfig::new(OVERLAY_BYTES, VALUE_CACHE_BYTES);
+        let (engine, state) = MEMORY.open_engine(&folder)?;
         let (machine, draft, lineage) = match snapshot {
             None => (StateMachine::open(engine, state)?, draft, Lineage::restored(ClusterId::ZERO, None)),
             Some(path) => {

@@ -252,7 +252,7 @@ fn without_root_certificates_http_works_and_the_https_error_names_the_missing_pa
         let output = command.stdin(Stdio::null()).output().unwrap();
         (output.status.code(), String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    assert_eq!(quorate(&["status", "--endpoint", &server.url]), (Some(0), String::new()));
+    assert_eq!(quorate(&["status", "--endpoint", &server.url]), (Some(0), "quorate: version 0.1.0 on n1\n".into()));
     let list = |endpoint: &str| {
         quorate(&["backup", "list", "s3://bucket/x", "--store-option", &format!("endpoint={endpoint}")])
     };

@@ -6,9 +6,10 @@ alone 1
 quorate put app/replaced old
 echo 'TRIED=1' >.env
 echo '{"key": "app/replaced", "value": "2"}' >app.jsonl
+printf 'key,value\napp/city,Z\374rich\n' >old.csv
 gzip -dc "$REPOSITORY/tests/manual/etcd.db.gz" >etcd.db
 printed import 'quorate import'
-for row in replaced,2 saved,3 followed,4; do says "$row" cat app.csv; done
+for row in replaced,2 city,Zürich saved,3 followed,4; do says "$row" cat app.csv; done
 lacks TRIED cat app.csv
 
 printed undo 'quorate changes'

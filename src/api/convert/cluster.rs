@@ -142,7 +142,7 @@ impl AddWitnessRequest {
 impl ClusterOverview {
     pub(crate) fn new(status: ClusterStatus, witness: Option<WitnessStatus>) -> Self {
         let members: Vec<MemberInfo> = status.members.into_iter().map(Into::into).collect();
-        let mut cluster = Self {
+        let mut cluster = ClusterReply {
             cluster_id: status.cluster_id.get(),
             term: status.term.get(),
             leader: status.leader.map(|id| id.get()),
@@ -152,8 +152,6 @@ impl ClusterOverview {
             },
             quorum: QuorumInfo::of(&members),
             members,
-            zones: Vec::new(),
-            witness: None,
         };
         let Some(witness) = witness else { return Self { zones: cluster.zones(), cluster, witness: None } };
         let reachable_outside = |zone: Option<&str>| -> BTreeSet<NodeId> {

@@ -115,8 +115,9 @@ fn surface(sources: &[Source]) -> BTreeSet<String> {
     let names = Names::new(sources);
     let (mut lines, mut owners) = paths(&names);
     let items = || names.0.iter().flat_map(|(module, scope)| scope.items.iter().map(move |item| (module, *item)));
-    // Because of the lint `unreachable_pub`, a public type without a public path appears in some public signature.
-    for (module, item) in items() {
+    // Because of the lint `unreachable_pub`, a public type without a public path appears in some public signature. In an
+    // internal module, it may be public only for `internals`.
+    for (module, item) in items().filter(|(module, _)| module.first().is_some_and(|top| lines.contains(top))) {
         if let Some((ident, ..)) = declaration(item).filter(|(_, visibility, _)| is_public(visibility)) {
             owners.entry(child(module, &ident.to_string())).or_insert(format!("_::{ident}"));
         }
@@ -149,7 +150,11 @@ fn the_public_api_matches_the_checked_in_list() {
 #[test]
 fn the_public_api_list_follows_re_exports_and_omits_private_names() {
     let found = surface(&[
-        Source::new("src/lib.rs", "pub mod wire; mod extra { pub use crate::wire::Reply as Answer; }"),
+        Source::new(
+            "src/lib.rs",
+            "pub mod wire; mod extra { pub use crate::wire::Reply as Answer; }
+             mod node { pub struct Node { pub id: u8 } } pub mod internals { pub use crate::node::Node; }",
+        ),
         Source::new(
             "src/wire/mod.rs",
             "mod kv; pub use kv::{Code, Reply}; pub use crate::extra::*; pub(crate) fn f() {}",

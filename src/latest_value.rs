@@ -102,7 +102,7 @@ impl<T> Sender<T> {
     }
 
     /// Modifies the value in place, and notifies the receivers if `modify` returns `true`. Returns that result.
-    pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
+    pub(crate) fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
         let modified = self.values.send_if_modified(modify);
         if modified {
             self.notifier.0.notify_waiters();
@@ -118,8 +118,7 @@ impl<T> Receiver<T> {
     }
 
     /// Whether there is an unseen value; `false` once the channel is closed.
-    #[must_use]
-    pub fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.values.has_changed().unwrap_or(false)
     }
 

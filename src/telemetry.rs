@@ -167,7 +167,7 @@ impl Default for Metrics {
 impl Metrics {
     /// The content type of [`Metrics::encode`]. Prometheus chooses its parser by it, and the `text/plain` parser
     /// rejects the `info` type.
-    pub const CONTENT_TYPE: &'static str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    pub(crate) const CONTENT_TYPE: &'static str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
     /// A registry with the series of the process (memory, CPU, descriptors, start; on Linux) and `quorate_build_info`.
     #[must_use]

@@ -173,7 +173,7 @@ impl AuditLog {
     }
 
     /// Queues a record without waiting. If the queue is full, the record is dropped and counted.
-    pub fn try_append(&self, record: Record) {
+    pub(crate) fn try_append(&self, record: Record) {
         let slot = Arc::clone(&self.slots).try_acquire_owned().ok();
         let request = slot.map(|slot| WriteRequest { record: Some(Box::new(record)), done: None, _slot: slot });
         if request.is_none_or(|request| self.requests.try_send(request).is_err()) {
@@ -202,8 +202,7 @@ impl AuditLog {
     }
 
     /// Since when writing has been failing, and why.
-    #[must_use]
-    pub fn write_failure(&self) -> Option<(WallTime, String)> {
+    pub(crate) fn write_failure(&self) -> Option<(WallTime, String)> {
         self.writer_status.write_failure.lock().clone()
     }
 
@@ -217,7 +216,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// An I/O error.
-    pub async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
+    pub(crate) async fn position_after(&self, seq: u64) -> io::Result<ReadPosition> {
         self.flush().await;
         let folder = Arc::clone(&self.folder);
         let parts = self.writer_status.parts.lock().clone();

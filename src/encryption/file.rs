@@ -101,7 +101,7 @@ impl DataFile {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn sync_data(&self) -> io::Result<()> {
+    pub(crate) fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()
     }
 
@@ -109,7 +109,7 @@ impl DataFile {
     ///
     /// # Errors
     /// An I/O error.
-    pub fn sync_all(&self) -> io::Result<()> {
+    pub(crate) fn sync_all(&self) -> io::Result<()> {
         self.file.sync_all()
     }
 

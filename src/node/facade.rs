@@ -49,8 +49,7 @@ impl Node {
     }
 
     /// Why this node serves no requests: it is starting, or was removed from the cluster. Cheap.
-    #[must_use]
-    pub fn unavailable_reason(&self) -> Option<String> {
+    pub(crate) fn unavailable_reason(&self) -> Option<String> {
         self.0.context.raft().err()
     }
 
@@ -67,8 +66,7 @@ impl Node {
     }
 
     /// How full the buffer of applied changes that wait for the disk is. Writes pause at 100. It is 0 during startup.
-    #[must_use]
-    pub fn apply_backlog_percent(&self) -> usize {
+    pub(crate) fn apply_backlog_percent(&self) -> usize {
         self.0.context.raft().map_or(0, |raft| raft.reader().overlay_percent())
     }
 
@@ -168,7 +166,7 @@ impl Node {
     ///
     /// # Errors
     /// As [`Self::keep_lease_alive`].
-    pub async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
+    pub(crate) async fn lease_time(&self, lease: LeaseId, deadline: Instant) -> Result<LeaseTime, WriteError> {
         self.lease_manager(deadline).await?.ask_leader(lease, false, deadline).await
     }
 
@@ -465,7 +463,7 @@ impl Node {
     ///
     /// # Errors
     /// [`BackupError`]. Nothing was changed, unless the error says that the outcome is unknown.
-    pub async fn change_backups(
+    pub(crate) async fn change_backups(
         &self,
         change: BackupChange,
         options: BackupChangeOptions,
@@ -479,7 +477,7 @@ impl Node {
     ///
     /// # Errors
     /// [`BackupError`].
-    pub async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
+    pub(crate) async fn send_full(&self, name: &str, deadline: Instant) -> Result<NodeId, BackupError> {
         self.archiving().map_err(BackupError::NotReady)?.send_full(name, deadline).await
     }
 
@@ -493,8 +491,7 @@ impl Node {
     }
 
     /// Whether this node's `OffsiteRule` requires a transaction to be archived before it is acknowledged.
-    #[must_use]
-    pub fn must_be_offsite(&self, txn: &Txn) -> bool {
+    pub(crate) fn must_be_offsite(&self, txn: &Txn) -> bool {
         self.0.archiving.get().is_some_and(|archiving| archiving.requires_offsite(txn))
     }
 
@@ -502,7 +499,7 @@ impl Node {
     ///
     /// # Errors
     /// [`WriteError::NoOffsite`] or [`WriteError::NotReady`].
-    pub fn can_be_offsite(&self) -> Result<(), WriteError> {
+    pub(crate) fn can_be_offsite(&self) -> Result<(), WriteError> {
         self.archiving().map_err(WriteError::NotReady)?.check_offsite_targets()
     }
 

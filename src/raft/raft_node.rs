@@ -67,7 +67,7 @@ impl RaftNode {
 
     /// Lets this node serve linearizable reads under a read lease whenever it leads. That assumes that the members'
     /// clocks run at rates within 10 % of each other.
-    pub fn enable_read_leases(&self) {
+    pub(crate) fn enable_read_leases(&self) {
         self.0.node.lease.enable();
     }
 
@@ -96,7 +96,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`BarrierError`].
-    pub async fn read_barrier(&self, deadline: Instant) -> Result<(), BarrierError> {
+    pub(crate) async fn read_barrier(&self, deadline: Instant) -> Result<(), BarrierError> {
         self.0.barrier.wait(deadline).await
     }
 
@@ -141,7 +141,7 @@ impl RaftNode {
     }
 
     /// Notifies of changes to internal records, such as leases.
-    pub fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
+    pub(crate) fn internal_revisions(&self) -> latest_value::Receiver<InternalRevision> {
         self.0.node.state.internal_revisions.clone()
     }
 
@@ -152,7 +152,7 @@ impl RaftNode {
 
     /// Like [`Self::leader`], but reports no leader if this node leads without a quorum, or if the leader has been
     /// silent for longer than `silence`.
-    pub fn leader_heard(&self, silence: Duration) -> Leader {
+    pub(crate) fn leader_heard(&self, silence: Duration) -> Leader {
         self.0.node.leadership.leader_heard(silence)
     }
 
@@ -178,12 +178,12 @@ impl RaftNode {
     }
 
     /// The newest membership in this node's log.
-    pub fn roster(&self) -> Roster {
+    pub(crate) fn roster(&self) -> Roster {
         self.0.node.leadership.roster()
     }
 
     /// The newest membership that this node knows to be committed.
-    pub fn committed_roster(&self) -> Roster {
+    pub(crate) fn committed_roster(&self) -> Roster {
         self.0.node.leadership.committed_roster()
     }
 
@@ -216,7 +216,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`ChangeError`], all but `Unknown`.
-    pub async fn fresh_index(&self, deadline: Instant) -> Result<u64, ChangeError> {
+    pub(crate) async fn fresh_index(&self, deadline: Instant) -> Result<u64, ChangeError> {
         tokio::select! {
             biased;
             result = membership_change::fresh_index(&self.0.node.raft, deadline) => result,
@@ -225,13 +225,13 @@ impl RaftNode {
     }
 
     /// Stops this node from starting elections.
-    pub fn stop_campaigning(&self) {
+    pub(crate) fn stop_campaigning(&self) {
         self.0.node.may_campaign.store(false, Ordering::Relaxed);
         self.0.node.raft.runtime_config().elect(false);
     }
 
     /// Waits until this node has finished all commands that other members have forwarded to it.
-    pub async fn forwarded_done(&self) {
+    pub(crate) async fn forwarded_done(&self) {
         self.0.server.forwarded.wait().await;
     }
 
@@ -251,7 +251,7 @@ impl RaftNode {
     }
 
     /// The number of the log's fsyncs since startup, and their total duration.
-    pub fn fsync_totals(&self) -> (u64, Duration) {
+    pub(crate) fn fsync_totals(&self) -> (u64, Duration) {
         self.0.node.log.syncs()
     }
 
@@ -516,7 +516,7 @@ impl RaftStatus {
     }
 
     /// The time since a member last responded; `None` if it never has, or this node is not the leader.
-    pub fn heard_from(&self, id: NodeId) -> Option<Duration> {
+    pub(crate) fn heard_from(&self, id: NodeId) -> Option<Duration> {
         self.metrics.heartbeat.as_ref()?.get(&id)?.as_ref().map(|at| at.elapsed())
     }
 }

@@ -65,7 +65,7 @@ impl Clocks {
     }
 
     /// The timestamp for a command that is proposed now.
-    pub fn stamp(&self) -> WallTime {
+    pub(crate) fn stamp(&self) -> WallTime {
         self.stamp_of(clock::wall())
     }
 
@@ -76,7 +76,7 @@ impl Clocks {
     }
 
     /// The offset of this node's clock from the other known clocks; `None` if it is within the tolerance.
-    pub fn own_error(&self) -> Option<ClockError> {
+    pub(crate) fn own_error(&self) -> Option<ClockError> {
         self.error_of(clock::wall())
     }
 

@@ -192,7 +192,7 @@ impl SnapshotHandle {
     }
 
     /// The file's size in bytes.
-    pub fn file_bytes(&self) -> u64 {
+    pub(crate) fn file_bytes(&self) -> u64 {
         self.0.file_bytes
     }
 

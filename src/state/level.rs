@@ -29,33 +29,33 @@ pub struct Level(u8);
 
 impl Level {
     /// The level of the first release.
-    pub const FIRST: Self = Self(1);
+    pub(crate) const FIRST: Self = Self(1);
     /// The first level with compaction.
     pub const COMPACTION: Self = Self(2);
     /// The first level with quotas.
     pub const QUOTAS: Self = Self(3);
     /// The first level with value files.
-    pub const VALUE_FILES: Self = Self(3);
+    pub(crate) const VALUE_FILES: Self = Self(3);
     /// The first level with internal records.
-    pub const INTERNAL_RECORDS: Self = Self(3);
+    pub(crate) const INTERNAL_RECORDS: Self = Self(3);
     /// The first level with range comparisons, nested transactions, queries and previous values.
-    pub const EXTENDED_TXNS: Self = Self(4);
+    pub(crate) const EXTENDED_TXNS: Self = Self(4);
     /// The first level with leases.
     pub const LEASES: Self = Self(4);
     /// The first level with stored responses for idempotency keys.
-    pub const STORED_RESPONSES: Self = Self(4);
+    pub(crate) const STORED_RESPONSES: Self = Self(4);
     /// The first level with users.
     pub const USERS: Self = Self(5);
     /// The first level with mirrors.
-    pub const MIRRORS: Self = Self(6);
+    pub(crate) const MIRRORS: Self = Self(6);
     /// The first level with feeds.
-    pub const FEEDS: Self = Self(7);
+    pub(crate) const FEEDS: Self = Self(7);
     /// The first level whose value files may be chunks of the log.
-    pub const LINKED_VALUES: Self = Self(8);
+    pub(crate) const LINKED_VALUES: Self = Self(8);
     /// The first level whose commands carry their caller, and are checked more strictly when they are applied.
-    pub const CHECKED_APPLY: Self = Self(9);
+    pub(crate) const CHECKED_APPLY: Self = Self(9);
     /// The first level whose `apply` lets a caller without the `read` permission read only their own lock claims.
-    pub const OWN_CLAIMS: Self = Self(10);
+    pub(crate) const OWN_CLAIMS: Self = Self(10);
     /// The first level whose commands carry the results of their ranges at past revisions, for the stored response.
     pub(crate) const CARRIED_READS: Self = Self(10);
     /// The first level at which promoting a mirror keeps TTLs above 90 days, and takes the next revision from the clock

@@ -47,7 +47,7 @@ impl Stream {
     }
 
     /// Whether there are decrypted bytes that have not been read yet.
-    pub fn has_decrypted(&mut self) -> bool {
+    pub(crate) fn has_decrypted(&mut self) -> bool {
         let Self::Tls(stream) = self else { return false };
         let state = match &mut **stream {
             TlsStream::Client(stream) => stream.get_mut().1.process_new_packets(),

@@ -71,7 +71,7 @@ impl Channel {
     }
 
     /// The channel of a number; `None` if this program knows no such channel.
-    pub fn from_code(code: u8) -> Option<Self> {
+    pub(crate) fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|channel| channel.code() == code)
     }
 

@@ -166,7 +166,7 @@ impl TcpTransport {
     }
 
     /// Encrypts all connections, if `tls` is set.
-    pub fn with_tls(mut self, tls: Option<NodeTls>) -> Self {
+    pub(crate) fn with_tls(mut self, tls: Option<NodeTls>) -> Self {
         self.tls = tls.filter(NodeTls::secures_peers);
         self
     }

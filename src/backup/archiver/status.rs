@@ -185,13 +185,13 @@ impl ArchiverHandle {
     }
 
     /// Asks for an upload as soon as this revision is applied here, because a write is waiting for it.
-    pub fn request_revision(&self, revision: Revision) {
+    pub(crate) fn request_revision(&self, revision: Revision) {
         self.wanted.fetch_max(revision.get(), Ordering::AcqRel);
         self.notify.notify_one();
     }
 
     /// Asks for a full snapshot upload.
-    pub fn request_snapshot(&self) {
+    pub(crate) fn request_snapshot(&self) {
         self.full_wanted.store(true, Ordering::Release);
         self.notify.notify_one();
     }
@@ -205,8 +205,7 @@ impl ArchiverHandle {
     }
 
     /// Whether a requested full snapshot is not archived yet.
-    #[must_use]
-    pub fn is_snapshot_requested(&self) -> bool {
+    pub(crate) fn is_snapshot_requested(&self) -> bool {
         self.full_wanted.load(Ordering::Acquire)
     }
 

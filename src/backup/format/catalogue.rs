@@ -266,7 +266,7 @@ impl Catalogue {
     ///
     /// # Errors
     /// See [`Self::append`].
-    pub async fn append_beside(
+    pub(crate) async fn append_beside(
         &mut self,
         repository: &Repository,
         author: &str,
@@ -434,8 +434,7 @@ impl Catalogue {
     }
 
     /// The newest snapshot.
-    #[must_use]
-    pub fn newest_full(&self) -> Option<&Object> {
+    pub(crate) fn newest_full(&self) -> Option<&Object> {
         self.objects.values().filter(|object| object.kind == Kind::Full).max_by_key(|object| object.last.index)
     }
 

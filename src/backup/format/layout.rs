@@ -66,8 +66,7 @@ impl Layout {
     }
 
     /// Whether `name` is one of the subfolders that an archive has in the cluster's folder.
-    #[must_use]
-    pub fn is_part(&self, name: &str) -> bool {
+    pub(crate) fn is_part(&self, name: &str) -> bool {
         let parts = [self.chain(), self.data(Kind::Log), self.data(Kind::Full), self.proofs(), self.audits()];
         parts.contains(&format!("{}/{name}", self.folder()))
     }
@@ -85,8 +84,7 @@ impl Layout {
     }
 
     /// The folder of the audit logs of all nodes.
-    #[must_use]
-    pub fn audits(&self) -> String {
+    pub(crate) fn audits(&self) -> String {
         format!("{}/audit", self.folder())
     }
 
@@ -97,8 +95,7 @@ impl Layout {
     }
 
     /// The name of the object for audit records `first` to `last`, in the `folder` of their log.
-    #[must_use]
-    pub fn audit_object(folder: &str, first: u64, last: u64, encrypted: bool) -> String {
+    pub(crate) fn audit_object(folder: &str, first: u64, last: u64, encrypted: bool) -> String {
         format!("{folder}/{first:020}-{last:020}.jsonl.zst{}", age(encrypted))
     }
 
@@ -145,8 +142,7 @@ impl Layout {
 
     /// Whether `name`, relative to the prefix, is a log segment or snapshot of this cluster. Pruning deletes no other
     /// data.
-    #[must_use]
-    pub fn is_data(&self, name: &str) -> bool {
+    pub(crate) fn is_data(&self, name: &str) -> bool {
         let ends = |kind: Kind, end: &str| {
             let rest = name.strip_prefix(&self.data(kind)).and_then(|rest| rest.strip_prefix('/'));
             rest.is_some_and(|rest| !rest.contains('/') && rest.strip_suffix(AGE).unwrap_or(rest).ends_with(end))

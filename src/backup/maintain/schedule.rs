@@ -48,8 +48,7 @@ pub enum InvalidSchedule {
 
 impl Schedule {
     /// The first scheduled time after `after`. `None` only at the end of the supported calendar.
-    #[must_use]
-    pub fn next_after(&self, after: WallTime) -> Option<WallTime> {
+    pub(crate) fn next_after(&self, after: WallTime) -> Option<WallTime> {
         from_utc(self.cron.find_next_occurrence(&to_utc(after), false).ok()?)
     }
 }

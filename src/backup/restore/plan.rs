@@ -185,8 +185,7 @@ impl Plan {
 
     /// A revision above any that clients of the old cluster can have seen, if it stopped by `now`. Adds the most
     /// revisions that it can have issued since the archive ends, and at least a fixed margin.
-    #[must_use]
-    pub fn revision_unseen(&self, now: WallTime) -> Revision {
+    pub(crate) fn revision_unseen(&self, now: WallTime) -> Revision {
         let seconds = now.get().saturating_sub(self.archived_until.get()).div_ceil(1000);
         let skipped = seconds.saturating_mul(REVISIONS_PER_SECOND_MAX).max(REVISIONS_SKIPPED_MIN);
         Revision::new(self.revision_archived_max.get().saturating_add(skipped))

@@ -85,7 +85,7 @@ impl Credentials {
     ///
     /// # Errors
     /// Why the pair is not allowed.
-    pub fn check_pair(option: &str, variable: &str) -> Result<(), String> {
+    pub(crate) fn check_pair(option: &str, variable: &str) -> Result<(), String> {
         Self::check_variable(variable)?;
         let option = option.to_ascii_lowercase();
         let own = variable.to_ascii_lowercase();
@@ -110,7 +110,7 @@ impl Credentials {
     ///
     /// # Errors
     /// A message that states the naming rule.
-    pub fn check_variable(name: &str) -> Result<(), String> {
+    pub(crate) fn check_variable(name: &str) -> Result<(), String> {
         let plain = name.bytes().all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_');
         if plain && VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) {
             return Ok(());

@@ -232,8 +232,7 @@ impl Repository {
 
     /// Tracks the aborts of dropped multipart uploads in `aborts`, so that the owner of the runtime can wait for them
     /// before shutdown.
-    #[must_use]
-    pub fn tracked(self, aborts: TaskTracker) -> Self {
+    pub(crate) fn tracked(self, aborts: TaskTracker) -> Self {
         Self { aborts, ..self }
     }
 
@@ -437,7 +436,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub async fn top(&self) -> Result<(Vec<String>, Vec<String>), StoreError> {
+    pub(crate) async fn top(&self) -> Result<(Vec<String>, Vec<String>), StoreError> {
         self.list_children(&self.prefix).await
     }
 
@@ -445,7 +444,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub async fn folders_in(&self, folder: &str) -> Result<Vec<String>, StoreError> {
+    pub(crate) async fn folders_in(&self, folder: &str) -> Result<Vec<String>, StoreError> {
         self.list_children(&self.path(folder)).await.map(|(folders, _)| folders)
     }
 

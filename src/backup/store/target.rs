@@ -50,7 +50,7 @@ impl StoreProvider {
     ///
     /// # Errors
     /// [`TargetError`].
-    pub fn open_existing(&self, url: &str, options: &Options) -> Result<Repository, TargetError> {
+    pub(crate) fn open_existing(&self, url: &str, options: &Options) -> Result<Repository, TargetError> {
         match self {
             Self::ByUrl => open_existing(url, options),
             Self::Given(store) => Ok(Repository::new(Arc::clone(store), Path::default(), &redacted(url))),

@@ -302,8 +302,7 @@ impl ChangeBatch {
 
     /// Whether the previous value of the change at this position of [`Self::iter`] was requested and can't be
     /// delivered: it is compacted, or the previous values of its revision are too large.
-    #[must_use]
-    pub fn is_previous_missing(&self, position: usize) -> bool {
+    pub(crate) fn is_previous_missing(&self, position: usize) -> bool {
         matches!(self.selection.changes.get(position), Some((_, Previous::Missing)))
     }
 

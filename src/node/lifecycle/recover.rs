@@ -224,8 +224,7 @@ impl Survivor {
     }
 
     /// The result of inspecting the data.
-    #[must_use]
-    pub fn survey(&self) -> &Survey {
+    pub(crate) fn survey(&self) -> &Survey {
         &self.survey
     }
 
@@ -256,8 +255,7 @@ impl Survivor {
     }
 
     /// Whether the survivor is a quorum by itself: it is the only voter, and its log and values are intact.
-    #[must_use]
-    pub fn has_quorum(&self) -> bool {
+    pub(crate) fn has_quorum(&self) -> bool {
         let votes = self.member().is_some_and(|(.., voter)| *voter);
         votes
             && self.survey.lost_end.is_none()
@@ -270,7 +268,7 @@ impl Survivor {
     ///
     /// # Errors
     /// [`RecoverError::HasQuorum`], [`RecoverError::LostEnd`].
-    pub fn permits(&self, options: &RecoverOptions) -> Result<(), RecoverError> {
+    pub(crate) fn permits(&self, options: &RecoverOptions) -> Result<(), RecoverError> {
         if self.has_quorum() {
             return Err(RecoverError::HasQuorum(self.name(options).to_owned()));
         }

@@ -50,10 +50,10 @@ pub struct BuildMemory {
 
 impl BuildMemory {
     /// For a machine that runs nothing else.
-    pub const AMPLE: Self = Self { read: 64 << 20, written: 512 << 20, overlay: 512 << 20, values: 64 << 20 };
+    pub(crate) const AMPLE: Self = Self { read: 64 << 20, written: 512 << 20, overlay: 512 << 20, values: 64 << 20 };
 
     /// For a machine that also runs a serving node.
-    pub const SPARING: Self = Self { read: 16 << 20, written: 16 << 20, overlay: 32 << 20, values: 8 << 20 };
+    pub(crate) const SPARING: Self = Self { read: 16 << 20, written: 16 << 20, overlay: 32 << 20, values: 8 << 20 };
 
     /// Creates the engine to build a state in.
     fn open_engine(self, folder: &Path) -> Result<(Arc<dyn Engine>, StateConfig), storage::Error> {
@@ -236,7 +236,7 @@ impl UnfinishedRecovery {
     /// # Errors
     /// [`RecoverError::OtherExchange`] for the restore of an archive, because only `quorate restore` can check its
     /// restore point.
-    pub fn is_recovery(&self) -> Result<(), RecoverError> {
+    pub(crate) fn is_recovery(&self) -> Result<(), RecoverError> {
         let made: Option<Request> = self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         match made {
             None => Ok(()),
@@ -252,7 +252,12 @@ impl UnfinishedRecovery {
     ///
     /// # Errors
     /// [`RecoverError::OtherExchange`] for any other restore, and for a recovery.
-    pub fn is_restore_of(&self, cluster: ClusterId, target: RestorePoint, name: &str) -> Result<(), RecoverError> {
+    pub(crate) fn is_restore_of(
+        &self,
+        cluster: ClusterId,
+        target: RestorePoint,
+        name: &str,
+    ) -> Result<(), RecoverError> {
         let made: Option<Request> = self.swap.note()?.and_then(|note| serde_json::from_slice(&note).ok());
         let what = match made {
             Some(made) if made == Request::new(cluster, target, name) => return Ok(()),

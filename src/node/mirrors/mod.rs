@@ -46,8 +46,7 @@ pub struct SourceStatus {
 
 impl SourceStatus {
     /// The estimated lag in bytes of a sync that is complete up to `reached`.
-    #[must_use]
-    pub fn bytes_behind(&self, reached: Revision) -> u64 {
+    pub(crate) fn bytes_behind(&self, reached: Revision) -> u64 {
         self.revision.get().saturating_sub(reached.get()).saturating_mul(self.revision_bytes)
     }
 

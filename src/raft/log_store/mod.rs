@@ -273,7 +273,7 @@ impl LogStore {
     ///
     /// # Errors
     /// As [`Self::open`].
-    pub fn open_existing(dir: &Path, config: LogConfig) -> Result<Self, LogError> {
+    pub(crate) fn open_existing(dir: &Path, config: LogConfig) -> Result<Self, LogError> {
         Ok(Self::open_expecting(dir, config, Expected::Log)?.0)
     }
 
@@ -366,7 +366,7 @@ impl LogStore {
     }
 
     /// Registers the metrics, and those of raft-log itself, as `raft_log_*`.
-    pub fn register_metrics(&self, registry: &mut Registry) {
+    pub(crate) fn register_metrics(&self, registry: &mut Registry) {
         self.metrics().register(registry);
         registry.register_collector(Box::new(metrics::WalCollector(Arc::downgrade(&self.inner))));
     }
@@ -403,7 +403,7 @@ impl LogStore {
 
     /// Retains the entries after index `archived` for the archive, up to a limit (`replica::retention`). `None`
     /// means that nothing waits to be archived. Until the first call, all entries are retained.
-    pub fn retain_after(&self, archived: Option<u64>) {
+    pub(crate) fn retain_after(&self, archived: Option<u64>) {
         *self.inner.archived.lock() = archived;
     }
 

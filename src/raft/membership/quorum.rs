@@ -65,7 +65,7 @@ impl Roster {
     }
 
     /// Whether no membership change is in progress: this membership is committed and not joint.
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.committed && self.leaving_voters.is_none()
     }
 }

@@ -43,7 +43,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// [`CommittedError`].
-    pub async fn committed_entries(
+    pub(crate) async fn committed_entries(
         &self,
         after: Option<LogPosition>,
         upto: LogIndex,
@@ -77,7 +77,7 @@ impl RaftNode {
     }
 
     /// The last entry that was removed from the log.
-    pub fn log_starts_after(&self) -> Option<LogPosition> {
+    pub(crate) fn log_starts_after(&self) -> Option<LogPosition> {
         self.0.node.log.purged()
     }
 
@@ -88,7 +88,7 @@ impl RaftNode {
 
     /// Retains the log after this index for the archive, up to a limit; `None` if nothing is to be archived. Until the
     /// first call, all entries are retained up to that limit.
-    pub fn retain_log_after(&self, archived: Option<LogIndex>) {
+    pub(crate) fn retain_log_after(&self, archived: Option<LogIndex>) {
         // The backup targets are in the state.
         if !self.0.node.state.integrity.is_unloaded() {
             self.0.node.log.retain_after(archived.map(LogIndex::get));

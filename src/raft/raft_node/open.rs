@@ -103,7 +103,7 @@ impl OpenError {
     }
 
     /// Whether data that this node had acknowledged is permanently lost from its disk.
-    pub fn is_loss(&self) -> bool {
+    pub(crate) fn is_loss(&self) -> bool {
         match self {
             Self::Log(error) => error.is_damage(),
             Self::State(error) => matches!(error, StartupError::Unrecoverable { .. }),
@@ -214,12 +214,12 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped.
-    pub async fn is_initialized(&self) -> Result<bool, OpenError> {
+    pub(crate) async fn is_initialized(&self) -> Result<bool, OpenError> {
         self.0.node.raft.is_initialized().await.map_err(|error| OpenError::Raft(error.to_string()))
     }
 
     /// Waits until [`Self::is_initialized`] holds, or Raft has stopped.
-    pub async fn wait_initialized(&self) {
+    pub(crate) async fn wait_initialized(&self) {
         let mut metrics = self.0.node.raft.metrics();
         // Applies openraft's own condition to the metrics. Calling openraft would publish new metrics, and cause a busy
         // loop.
@@ -234,7 +234,7 @@ impl RaftNode {
     ///
     /// # Errors
     /// Raft has stopped, or this node is not among the members.
-    pub async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), OpenError> {
+    pub(crate) async fn initialize(&self, members: BTreeMap<NodeId, Member>) -> Result<(), OpenError> {
         match self.0.node.raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(OpenError::Raft(error.to_string())),

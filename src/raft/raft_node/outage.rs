@@ -111,7 +111,7 @@ impl RaftNode {
     }
 
     /// Current members that lost entries which they had acknowledged to this node as leader, since it started.
-    pub fn lost_entries(&self) -> Vec<LostEntries> {
+    pub(crate) fn lost_entries(&self) -> Vec<LostEntries> {
         let lost = self.findings().lost_entries();
         if lost.is_empty() {
             return lost;
@@ -134,7 +134,7 @@ impl RaftNode {
 
     /// Records that a member responds at `peer_addr`. That overrides its address in the membership, until the latter
     /// changes.
-    pub fn found_at(&self, id: NodeId, peer_addr: &str) {
+    pub(crate) fn found_at(&self, id: NodeId, peer_addr: &str) {
         let peers = &self.0.node.peers;
         peers.book.found_at(id, peer_addr);
         peers.transport.expect(peers.book.expected());

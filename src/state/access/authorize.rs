@@ -93,7 +93,7 @@ impl Users {
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`].
-    pub fn check_credential(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
+    pub(crate) fn check_credential(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
         if !self.auth_enabled() || self.is_authentic(principal, now) { Ok(()) } else { Err(Denial::NotSignedIn) }
     }
 
@@ -104,7 +104,7 @@ impl Users {
     ///
     /// # Errors
     /// [`Denial::NotSignedIn`] and [`Denial::NotAllowed`].
-    pub fn check_admin(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
+    pub(crate) fn check_admin(&self, principal: &Principal, now: WallTime) -> Result<(), Denial> {
         if !self.restricts(principal) {
             return Ok(());
         }

@@ -150,8 +150,7 @@ impl Principal {
     }
 
     /// The form in which a cluster at `level` logs this caller.
-    #[must_use]
-    pub fn for_level(self, level: Level) -> Self {
+    pub(crate) fn for_level(self, level: Level) -> Self {
         match self {
             Self::Caller(identity) if level < Level::CHECKED_APPLY => {
                 identity.user.name().map_or(Self::Anonymous, |name| Self::User(name.to_owned()))

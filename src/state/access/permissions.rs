@@ -294,7 +294,7 @@ pub enum KeyScope {
 
 impl KeyScope {
     /// The scope of etcd's `key` and `range_end`; `None` if it holds no key, or a bound is too long.
-    pub fn of_etcd(key: Bytes, range_end: Bytes) -> Option<Self> {
+    pub(crate) fn of_etcd(key: Bytes, range_end: Bytes) -> Option<Self> {
         if range_end.is_empty() {
             Self::Key(key).normalized()
         } else {

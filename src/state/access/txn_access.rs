@@ -60,7 +60,7 @@ impl Txn {
 
     /// Visits each access that the transaction may make. The keys that a revocation deletes are unknown, so they count
     /// as any key.
-    pub fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
+    pub(crate) fn for_each_access(&self, visit: &mut dyn FnMut(Permission, KeySpan<'_>)) {
         let visited: Result<(), !> = self.try_for_each_access(&mut |right, keys, _| {
             visit(right, keys);
             Ok(())

@@ -74,7 +74,7 @@ pub struct Token {
 
 impl Token {
     /// Whether the token has not expired at this time.
-    pub fn is_valid_at(&self, at: WallTime) -> bool {
+    pub(crate) fn is_valid_at(&self, at: WallTime) -> bool {
         self.expires.is_none_or(|expires| at < expires)
     }
 }
@@ -227,7 +227,7 @@ impl Users {
     }
 
     /// All permissions of a role, on prefixes, keys and ranges; `None` if it does not exist.
-    pub fn role_grants(&self, name: &str) -> Option<Vec<ScopedGrant>> {
+    pub(crate) fn role_grants(&self, name: &str) -> Option<Vec<ScopedGrant>> {
         self.0.roles.get(name).filter(|_| name != ADMIN_ROLE).map(Role::all_grants)
     }
 
@@ -255,7 +255,7 @@ impl Users {
     }
 
     /// Whether `other` is an unchanged clone. May be `false` for equal values.
-    pub fn is_copy_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
@@ -271,7 +271,7 @@ impl Users {
     ///
     /// # Errors
     /// As [`Self::check`].
-    pub fn check_any(
+    pub(crate) fn check_any(
         &self,
         principal: &Principal,
         permissions: &[Permission],

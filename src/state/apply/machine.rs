@@ -175,7 +175,7 @@ impl StateMachine {
 
     /// Jumps to a later revision and compacts history below it. A state taken from another cluster needs this, so that
     /// no revision has two meanings. Does nothing if the revision is not later.
-    pub fn skip_to(&mut self, revision: Revision) {
+    pub(crate) fn skip_to(&mut self, revision: Revision) {
         if revision > self.applied.revision {
             self.applied.revision = revision;
             self.applied.compacted = revision;
@@ -187,7 +187,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn pause_mirrors(&mut self) -> Result<(), Error> {
+    pub(crate) fn pause_mirrors(&mut self) -> Result<(), Error> {
         let mut boundary = self.store.boundary.lock();
         mirrors::pause_all(&self.store, &mut self.applied)?;
         boundary.clone_from(&self.applied);
@@ -215,8 +215,7 @@ impl StateMachine {
     }
 
     /// Blocks until the overlay is below its hard limit. Returns `false` if the checkpointer was closed.
-    #[must_use]
-    pub fn wait_for_capacity(&self) -> bool {
+    pub(crate) fn wait_for_capacity(&self) -> bool {
         let mut signal = self.store.signal.lock();
         while !self.has_capacity() {
             if signal.closed {

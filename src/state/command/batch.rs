@@ -92,7 +92,7 @@ pub enum BatchError {
 
 impl BatchError {
     /// Whether a newer program could decode it.
-    pub fn is_newer(&self) -> bool {
+    pub(crate) fn is_newer(&self) -> bool {
         matches!(self, Self::Newer(_) | Self::NewerKind(_) | Self::NewerLevel(_))
     }
 }

@@ -35,7 +35,7 @@ struct BranchCounts {
 impl Txn {
     /// Whether the transaction needs [`Level::EXTENDED_TXNS`]. False for everything that
     /// the first release supports.
-    pub fn is_extended(&self) -> bool {
+    pub(crate) fn is_extended(&self) -> bool {
         let is_extended = |op: &TxnOp| match op {
             TxnOp::Put { .. } | TxnOp::Get { .. } | TxnOp::Delete { .. } => false,
             TxnOp::Update { .. }

@@ -139,7 +139,7 @@ impl Checkpointer {
 
     /// How far compaction lags behind writes, in percent of the allowed lag. From 100 on, it must not pause, and
     /// writes should slow down.
-    pub fn compaction_lag_percent(&self) -> u32 {
+    pub(crate) fn compaction_lag_percent(&self) -> u32 {
         self.store.compaction.lock().compaction_lag_percent()
     }
 

@@ -87,7 +87,10 @@ impl PinnedState {
     }
 
     /// Like [`Self::records`], but user records start at `revision`.
-    pub fn records_from(&self, revision: Revision) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
+    pub(crate) fn records_from(
+        &self,
+        revision: Revision,
+    ) -> impl Iterator<Item = Result<VersionedRecord, Error>> + Send {
         self.hold.wait_for_removal();
         let users = ChangeScan::new(&self.store.users, revision, self.applied.revision);
         let internal = ChangeScan::new(&self.store.internal, Revision::ZERO, self.applied.internal.revision());
@@ -100,7 +103,9 @@ impl PinnedState {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn records_once(&self) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
+    pub(crate) fn records_once(
+        &self,
+    ) -> Result<(u64, impl Iterator<Item = Result<VersionedRecord, Error>> + Send), Error> {
         let records =
             self.records().enumerate().map(|(at, record)| record.inspect(|record| self.note_progress(at, record)));
         Ok((self.keys()?, records))

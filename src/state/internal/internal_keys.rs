@@ -140,7 +140,7 @@ pub(in crate::state) fn revision_of(internal_revision: InternalRevision) -> Revi
 impl VersionedRecord {
     /// Whether this is an internal record. If so, its revision encodes an internal revision, and no client can address
     /// its key.
-    pub fn is_internal(&self) -> bool {
+    pub(crate) fn is_internal(&self) -> bool {
         self.revision.get() > REVISION_OFFSET
     }
 }

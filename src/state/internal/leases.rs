@@ -53,7 +53,7 @@ pub struct Lease {
 
 impl Lease {
     /// Whether the lease has ended, and only remains until its keys are deleted.
-    pub fn is_ending(&self) -> bool {
+    pub(crate) fn is_ending(&self) -> bool {
         self.ttl_ms == 0
     }
 
@@ -310,7 +310,7 @@ impl StateView {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn lease_keys(&self, id: LeaseId, lease: &Lease, limit: usize) -> Result<Vec<Key>, Error> {
+    pub(crate) fn lease_keys(&self, id: LeaseId, lease: &Lease, limit: usize) -> Result<Vec<Key>, Error> {
         let mut keys = keys_of(&self.store.internal, id, lease, self.internal_revision, limit)?;
         keys.sort_unstable();
         keys.into_iter().map(stored_key).collect()

@@ -226,7 +226,7 @@ impl MirrorChange {
     ///
     /// # Errors
     /// [`Rejection::Malformed`].
-    pub fn check_keys(&self) -> Result<(), Rejection> {
+    pub(crate) fn check_keys(&self) -> Result<(), Rejection> {
         self.steps().flat_map(|step| &step.writes).try_for_each(|(key, _)| written_key(key).map(drop))
     }
 
@@ -245,7 +245,7 @@ fn written_key(key: &Bytes) -> Result<Key, Rejection> {
 
 impl MirrorStep {
     /// Bytes of keys and values.
-    pub fn payload_len(&self) -> usize {
+    pub(crate) fn payload_len(&self) -> usize {
         self.writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Bytes::len)).sum()
     }
 }
@@ -282,12 +282,12 @@ impl Mirrors {
     }
 
     /// Whether both share one allocation, and so are equal. May be false for equal values.
-    pub fn is_copy_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Whether a mirror has recorded the leases that its keys have at the source.
-    pub fn has_source_leases(&self, name: &str) -> bool {
+    pub(crate) fn has_source_leases(&self, name: &str) -> bool {
         self.0.meta.with_leases.contains(name)
     }
 
@@ -332,7 +332,7 @@ impl Mirrors {
 
 impl Mirror {
     /// Whether this is a feed, which only delivers local changes to a sink.
-    pub fn is_feed(&self) -> bool {
+    pub(crate) fn is_feed(&self) -> bool {
         self.prefixes.is_empty()
     }
 

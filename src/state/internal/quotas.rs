@@ -146,7 +146,7 @@ impl Quotas {
     }
 
     /// Whether both share their declarations, and so differ at most in usage. May be false for equal values.
-    pub fn is_copy_of(&self, other: &Self) -> bool {
+    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.declared, &other.declared)
     }
 

@@ -118,7 +118,7 @@ impl VersionedRecord {
     }
 
     /// Bytes of key and value.
-    pub fn payload_len(&self) -> usize {
+    pub(crate) fn payload_len(&self) -> usize {
         self.key.as_bytes().len() + self.value_len()
     }
 

@@ -144,7 +144,7 @@ impl Timeline {
 
     /// The latest revision known to have existed at `time`; `None` if no sample is that old. `newest` is the current
     /// revision.
-    pub fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
+    pub(crate) fn revision_at(&self, time: WallTime, newest: Revision) -> Option<Revision> {
         if !self.samples.is_empty() && self.latest() <= time {
             return Some(newest);
         }
@@ -180,7 +180,7 @@ impl Timeline {
     }
 
     /// The oldest sampled revision after which at most `bytes` were written; `None` if the whole history fits.
-    pub fn revision_within(&self, bytes: u64) -> Option<Revision> {
+    pub(crate) fn revision_within(&self, bytes: u64) -> Option<Revision> {
         let beyond = self.samples.partition_point(|sample| self.written - sample.written > bytes);
         let found = self.samples.get(beyond).or(self.samples.last()).filter(|_| beyond > 0);
         found.map(|sample| sample.revision)

@@ -21,7 +21,7 @@ const HISTORY_ROWS_MAX: usize = 10 * KEYS_MAX;
 
 impl Txn {
     /// Whether no operation in either branch changes anything.
-    pub fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         !self.has(&|operation| !matches!(operation, TxnOp::Get { .. } | TxnOp::Query(_)))
     }
 

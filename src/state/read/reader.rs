@@ -75,7 +75,7 @@ impl StateReader {
     }
 
     /// The size of the overlay in percent of its hard limit. Entries that are applied together can take it above 100.
-    pub fn overlay_percent(&self) -> usize {
+    pub(crate) fn overlay_percent(&self) -> usize {
         self.store.limited_overlay_bytes().saturating_mul(100) / self.store.config.overlay_bytes_hard.max(1)
     }
 
@@ -88,7 +88,7 @@ impl StateReader {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn engine_bytes(&self) -> Result<u64, Error> {
+    pub(crate) fn engine_bytes(&self) -> Result<u64, Error> {
         let bytes = self.store.engine.size_on_disk()?;
         Ok(bytes.saturating_sub(self.store.log_only_bytes.lock().unwrap_or(0)))
     }
@@ -134,7 +134,7 @@ impl StateReader {
     ///
     /// # Errors
     /// [`ViewError::Compacted`] if some of them were compacted; or the local disk failed.
-    pub fn changes_after(
+    pub(crate) fn changes_after(
         &self,
         after: Revision,
         records_max: usize,
@@ -174,7 +174,7 @@ impl StateReader {
     }
 
     /// The published internal revision.
-    pub fn internal_revision(&self) -> InternalRevision {
+    pub(crate) fn internal_revision(&self) -> InternalRevision {
         self.store.published.load().internal.turn
     }
 
@@ -189,7 +189,7 @@ impl StateReader {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn lease_changes(
+    pub(crate) fn lease_changes(
         &self,
         after: InternalRevision,
         to: InternalRevision,

@@ -116,7 +116,7 @@ impl Digest {
     }
 
     /// The hash in the API's format.
-    pub fn to_hex(&self) -> String {
+    pub(crate) fn to_hex(&self) -> String {
         format!("{:032x}", self.hash)
     }
 }
@@ -138,7 +138,7 @@ impl StateView {
     }
 
     /// The internal revision it is pinned at.
-    pub fn internal_revision(&self) -> InternalRevision {
+    pub(crate) fn internal_revision(&self) -> InternalRevision {
         self.internal_revision
     }
 

@@ -183,13 +183,12 @@ impl<R: Read> SnapshotReader<R> {
 
     /// Copies the records to a new file as they are read; [`Self::into_draft`] returns it. Nothing is copied from an
     /// older format, which has another order, or from a shared snapshot. Call it before the first record.
-    pub fn copy_to(&mut self, draft: Draft) {
+    pub(crate) fn copy_to(&mut self, draft: Draft) {
         self.draft = Some(draft);
     }
 
     /// The file that was passed to [`Self::copy_to`], once the whole snapshot was read and verified.
-    #[must_use]
-    pub fn into_draft(self) -> Option<Draft> {
+    pub(crate) fn into_draft(self) -> Option<Draft> {
         let has_copied = self.has_copyable_blocks();
         let mut draft = self.draft.filter(|_| self.summary.is_some())?;
         if has_copied {
@@ -204,7 +203,7 @@ impl<R: Read> SnapshotReader<R> {
     }
 
     /// Bytes of the file that were read so far.
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.source.at
     }
 

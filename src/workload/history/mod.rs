@@ -82,8 +82,7 @@ impl Operation {
     }
 
     /// Whether its response was malformed: [`MALFORMED_ANSWER`].
-    #[must_use]
-    pub fn is_malformed(&self) -> bool {
+    pub(crate) fn is_malformed(&self) -> bool {
         matches!(&self.outcome, Outcome::Unknown(cause) if cause.code == MALFORMED_ANSWER)
     }
 
@@ -91,7 +90,7 @@ impl Operation {
     ///
     /// # Errors
     /// A message that says why the operation is invalid.
-    pub fn validate(&self) -> Result<(), String> {
+    pub(crate) fn validate(&self) -> Result<(), String> {
         match (self.returned, &self.outcome) {
             (Some(returned), _) if returned < self.called => {
                 return Err(format!("it returned at {returned} ns, before it was called at {} ns", self.called));

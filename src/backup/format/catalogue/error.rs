@@ -54,8 +54,7 @@ pub enum CatalogueError {
 
 impl CatalogueError {
     /// Whether archived data may be lost, so that retrying won't help.
-    #[must_use]
-    pub fn is_loss(&self) -> bool {
+    pub(crate) fn is_loss(&self) -> bool {
         match self {
             Self::Gap { .. } | Self::Unlinked { .. } | Self::Unequal { .. } | Self::Replaced { .. } => true,
             Self::Store(_) | Self::Manifest { .. } | Self::Overtaken => false,
@@ -63,8 +62,7 @@ impl CatalogueError {
     }
 
     /// Whether the chain is corrupt, as opposed to a store that does not answer, or another writer.
-    #[must_use]
-    pub fn is_broken(&self) -> bool {
+    pub(crate) fn is_broken(&self) -> bool {
         self.is_loss() || self.is_unreadable()
     }
 

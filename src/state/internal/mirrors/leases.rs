@@ -99,7 +99,7 @@ impl StateView {
     ///
     /// # Errors
     /// The local disk failed.
-    pub fn source_lease(&self, mirror: &str, key: &[u8]) -> Result<Option<SourceLease>, Error> {
+    pub(crate) fn source_lease(&self, mirror: &str, key: &[u8]) -> Result<Option<SourceLease>, Error> {
         let found: Option<(Key, SourceLease)> =
             internal::get_as(&self.store.internal, LeaseKey(mirror, key), self.internal_revision)?;
         Ok(found.map(|(_, lease)| lease))

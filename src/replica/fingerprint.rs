@@ -25,6 +25,6 @@ impl Fingerprint {
 
 pub(crate) fn header_sha256(meta: &SnapshotMeta) -> [u8; 32] {
     let mut hash = Sha256::new();
-    hash.update(&postcard::to_vec(meta).expect("a header always serializes"));
+    hash.update(postcard::to_vec(meta).expect("a header always serializes"));
     hash.finalize()
 }

@@ -81,7 +81,7 @@ fn write_metrics(scrape: &mut Scrape<'_>, trends: &Trends, context: &Context) ->
     scrape.counters(
         "slow_requests",
         help,
-        trends.requests.slow().into_iter().map(|(kind, count)| ([("kind", kind)], count)),
+        trends.requests.slow().map(|(kind, count)| ([("kind", kind)], count)),
     )
 }
 

@@ -81,7 +81,7 @@ impl Txn {
                     check(Permission::Read, KeySpan::between(key, end.as_deref()), None)?;
                 }
                 CompareTarget::UnchangedSince(_) => {
-                    check(Permission::Read, (&KeyRange::single(&compare.key)).into(), None)?
+                    check(Permission::Read, (&KeyRange::single(&compare.key)).into(), None)?;
                 }
                 _ => check(Permission::Read, KeySpan::one(key), LeaseId::of_claim(key))?,
             }

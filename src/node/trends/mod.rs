@@ -78,11 +78,7 @@ fn write_metrics(scrape: &mut Scrape<'_>, trends: &Trends, context: &Context) ->
         scrape.gauges(name, help, values.iter().map(|(subject, value)| ([(label, subject.as_str())], *value)))?;
     }
     let help = "Requests that took at least the slow-request threshold";
-    scrape.counters(
-        "slow_requests",
-        help,
-        trends.requests.slow().map(|(kind, count)| ([("kind", kind)], count)),
-    )
+    scrape.counters("slow_requests", help, trends.requests.slow().map(|(kind, count)| ([("kind", kind)], count)))
 }
 
 /// The samples that are kept.

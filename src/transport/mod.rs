@@ -251,7 +251,7 @@ pub struct PeerCaller {
     pub(crate) has_certificate: bool,
     /// Whether it is on this machine.
     pub(crate) is_local: bool,
-    /// Whether it runs 0.4.0 or an earlier release. Only [`Transport::is_outdated`] can tell these apart.
+    /// Whether it runs 0.4.0 or an earlier release. Only [`Transport::is_outdated`] distinguishes these.
     pub(crate) may_be_outdated: bool,
 }
 

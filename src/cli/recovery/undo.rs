@@ -197,7 +197,7 @@ pub(in crate::cli) struct UndoScope {
     /// Also change and delete keys on live leases, and bring back their former keys. A leader can lose its key
     #[arg(long, conflicts_with_all = ["change", "only_deleted", "skip_leased"])]
     include_leased: bool,
-    /// The default. The manual of 0.4.0 tells users to give it.
+    /// The default. Scripts that follow the manual of 0.4.0 give it.
     #[arg(long, hide = true)]
     skip_leased: bool,
     /// With --yes: allow an empty --prefix, which matches every key

@@ -1,7 +1,7 @@
 //! Decodes a file to text, and passes it to the parser of its format.
 //!
 //! Content that only one format can have overrides the name of the file. Content that fits several formats needs a name
-//! or `--format`. [`documents`] then tells the layouts of JSON and YAML apart.
+//! or `--format`. [`documents`] then distinguishes the layouts of JSON and YAML.
 
 use std::borrow::Cow;
 

@@ -16,7 +16,7 @@ pub(in crate::node) struct ComparedSettings {
     pub(in crate::node) security: SecuritySettings,
 }
 
-/// A node's description of itself. The default stands for a reply without a profile.
+/// A node's description of itself. A reply without a profile gets the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::node) struct Profile {
     /// `None` while the node has no identity.

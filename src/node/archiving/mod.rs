@@ -306,14 +306,14 @@ impl Archiving {
         Arc::clone(&self.0.targets.borrow())
     }
 
-    /// Answers another node; `None` if the message is malformed, not addressed to this node, or from an outdated member.
+    /// Answers another node; `None` if the message is malformed or not addressed to this node.
     pub(super) fn handle(&self, message: &[u8]) -> Option<Bytes> {
         let (Route { from, .. }, request) = self.0.peers.accept::<Request>(message)?;
-        // It gets no entries, so it must not be chosen to archive them.
-        if self.0.peers.peer_addr(from).is_some_and(|address| self.0.peers.transport.is_outdated(&address)) {
-            return None;
-        }
+        // Such a member gets no entries, so it must not be chosen to archive them. The response lets it give up that role.
+        let is_outdated =
+            self.0.peers.peer_addr(from).is_some_and(|address| self.0.peers.transport.is_outdated(&address));
         let answer = match request {
+            Request::Status(_) if is_outdated => Response::Status(self.own_status()),
             Request::Status(reported) => {
                 self.receive_status(from, reported);
                 Response::Status(self.own_status())
@@ -321,6 +321,11 @@ impl Archiving {
             Request::SendFull(name) => Response::SendFull(self.send_full_here(&name)),
         };
         Some(Request::encode_response(&answer))
+    }
+
+    #[cfg(test)]
+    pub(super) fn has_status_of(&self, member: NodeId) -> bool {
+        self.0.received.lock().contains_key(&member)
     }
 
     /// Records a peer's status, and selects the archiving nodes again.

@@ -186,10 +186,13 @@ impl FormatLevel {
             && let Some(voter) = self.needed_voter_on_0_4_0(raft).await
         {
             // That voter still serves clients, and a leader behind the gate would not expire their leases.
-            if raft.leads()
-                && let Err(error) = raft.transfer_leadership(voter, deadline).await
-            {
-                tracing::debug!(%error, "the leadership was not transferred to a member that serves");
+            let is_short = self.prober.recent_reply(voter).is_some_and(|reply| reply.disk.is_short);
+            if raft.leads() && !is_short && !raft.is_unfit(voter) {
+                if let Err(error) = raft.transfer_leadership(voter, deadline).await {
+                    tracing::debug!(%error, "the leadership was not transferred to a member that serves");
+                }
+                // If it comes back, the cluster must not spend its time on elections.
+                tokio::time::sleep(TIMEOUT).await;
             }
             return Ok(());
         }

@@ -207,8 +207,10 @@ fn is_from_other_member(reply: &[u8], expected: NodeId) -> bool {
 
 /// The newest format level that a node supports, whether it is a member or not; `None` if it does not respond.
 pub(in crate::node) async fn known_level(transport: &dyn Transport, peer: &str, deadline: Instant) -> Option<Level> {
-    let answer = transport.call(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
-    Some(ProbeReply::read(&answer, 0)?.level)
+    let answer =
+        transport.ask_anybody(peer, Channel::Control, Bytes::from_static(PROBE_REQUEST), deadline).await.ok()?;
+    // The first release only echoes the probe.
+    Some(answer.get(PROBE_REQUEST.len()).map_or(Level::FIRST, |level| Level::new(*level)))
 }
 
 /// Probes the other members, and keeps the measurements.

@@ -190,10 +190,6 @@ impl Membership {
                 )));
             }
         };
-        self.peers.transport.check_release(peer_addr, clock::now() + ANSWER_TIMEOUT).await;
-        if self.peers.transport.is_outdated(peer_addr) {
-            return conflict(format!("{name} at {peer_addr} runs a release before 0.4.0, and must be upgraded first"));
-        }
         let member = match &answer {
             Response::Pristine { member, .. } | Response::Identified { member, .. } => member.clone(),
             Response::EtcdOrigin(_) => return conflict(format!("{name} at {peer_addr}: {UNEXPECTED}")),

@@ -170,7 +170,8 @@ impl Machine {
             directory.write_identity(&identity).unwrap();
         }
         let local = LocalIdentity::new(member.clone(), None, Arc::new(directory), Some(identity));
-        local.set_initialized(true);
+        // A fourth node has yet to join.
+        local.set_initialized(self.id.get() <= 3);
         let transport: Arc<dyn Transport> = Arc::new(OldTransport(TcpTransport::new(TransportMetrics::default())));
         let me = RaftIdentity { cluster: CLUSTER, me: self.id, zone: String::new(), transport: transport.clone() };
         let raft = Box::pin(RaftNode::open(None, config, me, &Metrics::new(), Fatal::default())).await.unwrap();
@@ -231,7 +232,8 @@ impl Machine {
 
     async fn accepts_archive_status_of(&self, sender: &Self) -> bool {
         let message = EmptyArchiveStatus::default().encode(Route { cluster: CLUSTER, from: sender.id, to: self.id });
-        self.node().peer_handler().handle(Channel::Control, message).await.is_some()
+        self.node().peer_handler().handle(Channel::Control, message).await.unwrap();
+        self.node().0.archiving.get().unwrap().has_status_of(sender.id)
     }
 
     fn marked_level(&self) -> Level {
@@ -368,7 +370,7 @@ async fn an_outdated_leader_gets_no_vote_and_no_entry_from_upgraded_members() {
     second.assert_serves().await;
     third.assert_serves().await;
     assert_eq!((outdated.old().last_entry(), outdated.old().reader().applied().level), (last_entry, OLD_LEVEL));
-    assert!(second.accepts_archive_status_of(&third).await && !second.accepts_archive_status_of(&outdated).await);
+    assert!(third.accepts_archive_status_of(&second).await && !second.accepts_archive_status_of(&outdated).await);
 
     let mut newcomer = Machine::new(dir.path(), 4).await;
     newcomer.start_old(OLD_LEVEL).await;
@@ -376,7 +378,7 @@ async fn an_outdated_leader_gets_no_vote_and_no_entry_from_upgraded_members() {
     let add = Change::Add(NewMember { name, peer_addr, ..NewMember::default() });
     let added = Box::pin(second.node().change_members(&add, ChangeOptions::default(), clock::now() + PATIENCE)).await;
     let error = added.unwrap_err().to_string();
-    assert!(error.contains("runs a release before 0.4.0, and must be upgraded first"), "{error}");
+    assert!(error.contains("format level 12, which the version on n4 does not support"), "{error}");
     newcomer.stop().await;
 
     outdated.stop().await;

@@ -188,7 +188,7 @@ impl Metrics {
         register(&mut self.registries.lock().ours)
     }
 
-    /// All series now, as OpenMetrics text; see [`Metrics::CONTENT_TYPE`].
+    /// All series now, as OpenMetrics text; see `Metrics::CONTENT_TYPE`.
     #[must_use]
     pub fn encode(&self) -> String {
         let registries = self.registries.lock();

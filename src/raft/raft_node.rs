@@ -187,7 +187,7 @@ impl RaftNode {
         self.0.node.leadership.committed_roster()
     }
 
-    /// Awaits changes of the leadership and of [`Self::roster`] from now on.
+    /// Awaits changes of the leadership and of `roster` from now on.
     pub fn changes(&self) -> LeadershipChanges {
         self.0.node.leadership.subscribe()
     }

@@ -180,7 +180,7 @@ impl SnapshotHandle {
         })))
     }
 
-    /// The file's path. A large store's file needs the folder of value files beside it. [`Self::export`] reads a form
+    /// The file's path. A large store's file needs the folder of value files beside it. `export` reads a form
     /// that is self-contained.
     pub fn path(&self) -> &Path {
         &self.0.path

@@ -248,7 +248,7 @@ impl NodeTls {
         Ok(Some(names::member(certificate).map_err(io::Error::other)?.node.to_string()))
     }
 
-    /// Whether an error of [`Self::connect_to_peer`] means that the peer does not use TLS: it hung up, or sent something else.
+    /// Whether an error of `connect_to_peer` means that the peer does not use TLS: it hung up, or sent something else.
     #[must_use]
     pub fn is_plaintext_peer(error: &io::Error) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};

@@ -3,7 +3,7 @@
 //! Every [`Schedule`] recurs. A pattern that never matches, such as 30 February, is rejected when it is parsed.
 //!
 //! Schedules are stored and replicated as text. So the accepted patterns and their times are exactly those of croner 4,
-//! which members of 0.4.0 use. [`translate`] gives the equivalent pattern for croner 5; the text is never rewritten.
+//! which members of 0.4.0 use. `translate` gives the equivalent pattern for croner 5; the text is never rewritten.
 
 use std::fmt;
 use std::str::FromStr;

@@ -42,7 +42,7 @@ impl HashMismatches {
         self.unresolved.is_none()
     }
 
-    /// Fails unless [`Self::is_resolved`].
+    /// Fails unless `is_resolved`.
     pub fn check(self) -> Result<(), RebuildError> {
         self.unresolved.map_or(Ok(()), Err)
     }

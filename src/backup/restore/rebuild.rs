@@ -168,8 +168,8 @@ impl RebuildError {
     }
 }
 
-/// Loads a snapshot file of this cluster into an empty engine. The data is durable only after [`replay`] (see
-/// [`state::fill_from`]). If `copy` is given, the records are also written to that draft snapshot, which is returned.
+/// Loads a snapshot file of this cluster into an empty engine. The data is durable only after the replay (see
+/// `state::fill_from`). If `copy` is given, the records are also written to that draft snapshot, which is returned.
 ///
 /// # Errors
 /// [`RebuildError`].

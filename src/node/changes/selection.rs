@@ -289,7 +289,7 @@ impl fmt::Debug for ChangeBatch {
 
 impl ChangeBatch {
     /// The changes, each with the key's previous record: `None` if the key was absent, or the record was not requested
-    /// or is missing ([`Self::is_previous_missing`]).
+    /// or is missing (`is_previous_missing`).
     pub fn iter(&self) -> impl Iterator<Item = (&KeyChange, Option<&Record>)> {
         self.selection.changes.iter().map(|(change, previous)| (change, previous.record()))
     }

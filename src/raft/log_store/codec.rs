@@ -165,7 +165,7 @@ impl WalPayload {
     /// Converts to openraft's entry.
     ///
     /// # Errors
-    /// [`CodecError::Malformed`] if a membership can't be decoded.
+    /// `CodecError::Malformed` if a membership can't be decoded.
     pub fn decode_entry(self, position: LogPosition) -> io::Result<Entry> {
         let malformed = |_error| CodecError::Malformed("membership");
         let payload = match self.kind {

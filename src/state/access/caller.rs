@@ -20,13 +20,13 @@ pub enum Principal {
     Anonymous,
     /// The cluster itself.
     System,
-    /// An authenticated user, without the credential. The log holds this form below [`Level::CHECKED_APPLY`].
+    /// An authenticated user, without the credential. The log holds this form below `Level::CHECKED_APPLY`.
     User(String),
-    /// A caller with its credential; see [`Principal::authenticated`]. From [`Level::CHECKED_APPLY`] on.
+    /// A caller with its credential; see [`Principal::authenticated`]. From `Level::CHECKED_APPLY` on.
     Caller(Box<AuthenticatedCaller>),
 }
 
-/// A caller with the credential that it presented. Written to the log from [`Level::CHECKED_APPLY`] on.
+/// A caller with the credential that it presented. Written to the log from `Level::CHECKED_APPLY` on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthenticatedCaller {
     user: Subject,

@@ -129,7 +129,7 @@ pub enum UserChange {
         /// Its id.
         id: String,
     },
-    /// An edit that depends on the current state. From [`Level::CHECKED_APPLY`] on.
+    /// An edit that depends on the current state. From `Level::CHECKED_APPLY` on.
     Edit(UserEdit),
 }
 

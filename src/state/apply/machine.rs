@@ -208,7 +208,7 @@ impl StateMachine {
     }
 
     /// Whether the overlay is below its hard limit. If not, apply nothing until a checkpoint has freed memory
-    /// ([`Self::wait_for_capacity`]).
+    /// (`wait_for_capacity`).
     pub fn has_capacity(&self) -> bool {
         // No checkpoint runs until an interrupted entry is complete.
         self.interrupted.is_some() || self.store.limited_overlay_bytes() < self.store.config.overlay_bytes_hard

@@ -93,7 +93,7 @@ impl Checkpointer {
         self.wait_until(|signal| self.work(signal))
     }
 
-    /// Like [`Self::wait_for_work_or_sweep`], but does not wait; `None` once closed.
+    /// Like `wait_for_work_or_sweep`, but does not wait; `None` once closed.
     #[must_use]
     pub fn poll_work(&self) -> Option<Option<CheckpointWork>> {
         let signal = self.store.signal.lock();

@@ -107,7 +107,7 @@ impl<E> From<LayerError> for LoadError<E> {
     }
 }
 
-/// Like [`fill_from`], with records from any source, and flushes the engine. The versions of each key must arrive oldest
+/// Like `fill_from`, with records from any source, and flushes the engine. The versions of each key must arrive oldest
 /// first, as in [`PinnedState::records`](crate::state::PinnedState::records) and in older snapshots.
 ///
 /// # Errors

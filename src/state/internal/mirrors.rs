@@ -170,7 +170,7 @@ pub enum MirrorChange {
         /// The local prefixes, which must be unchanged.
         prefixes: Vec<Bytes>,
     },
-    /// As [`Self::Take`], and records the leases that the keys have at the source. From [`Level::CHECKED_APPLY`] on,
+    /// As [`Self::Take`], and records the leases that the keys have at the source. From `Level::CHECKED_APPLY` on,
     /// like all variants that follow.
     TakeLeased {
         /// The name of the mirror.

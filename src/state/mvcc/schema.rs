@@ -59,7 +59,7 @@ const MARKER_VERSION: u8 = 5;
 
 /// The part of a state that is always in memory. Stored as the applied marker.
 ///
-/// serde covers the fields that every format of the marker has. [`Self::encode`] appends those of the later formats.
+/// serde covers the fields that every format of the marker has. `encode` appends those of the later formats.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Applied {
     /// The last log entry applied; `None` before the first.

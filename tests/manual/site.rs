@@ -15,7 +15,7 @@ use std::thread;
 use std::time::Duration;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
@@ -40,8 +40,8 @@ const NAMES: &[(&str, &str)] = &[
     ("10.0.1.", "127.0.7.10"),
     ("10.1.0.", "127.0.7.1"),
     ("10.2.0.", "127.0.7.2"),
-    ("http://etcd.example:2379", "${OTHERS}"),
-    ("https://hooks.example", "${OTHERS}"),
+    ("etcd.example:2379", "127.0.7.11:7480"),
+    ("https://hooks.example", "${WEBHOOK}"),
     ("/var/lib/", "${DISK}/lib/"),
     ("/etc/", "${DISK}/config/"),
     ("s3://bucket/prefix", "file://${SITE}/bucket"),
@@ -87,15 +87,10 @@ pub(crate) fn printed(line: &str) -> Option<(Block, &str)> {
     Some((pages::find(page, words), rest))
 }
 
-/// Fakes an etcd with one key, and a webhook that appends signed deliveries to the file `hooked`.
-fn fake_services(site: &Path) -> Server {
+/// Fakes a webhook that appends signed deliveries to the file `hooked`.
+fn fake_webhook(site: &Path) -> Server {
     let hooked = File::create(site.join("hooked")).unwrap();
-    let kvs = json!([{ "key": STANDARD.encode("app/followed"), "value": STANDARD.encode("4"), "mod_revision": "2" }]);
     Server::start(move |_, request| match request.target.as_str() {
-        "/v3/kv/range" => fake::json(200, &json!({ "header": { "revision": "2" }, "kvs": kvs }).to_string()),
-        "/v3/watch" => {
-            fake::json(200, &format!("{}\n", json!({ "result": { "header": { "revision": "2" }, "created": true } })))
-        }
         "/quorate" if request.header("webhook-signature").is_some() => {
             (&hooked).write_all(&request.body).unwrap();
             fake::json(200, "{}")
@@ -180,14 +175,14 @@ pub(crate) fn play(name: &str) {
     let ports = PORTS.map(|_| TcpListener::bind("127.0.0.1:0").unwrap());
     write_scene(name, site, &ports);
     let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
-    let (others, (keyboard, input)) = (fake_services(site), terminal());
+    let (webhook, (keyboard, input)) = (fake_webhook(site), terminal());
     let transcript = site.join("transcript");
     let bash = Command::new("bash")
         .args(["-eu", "scene.sh"])
         .env_clear()
         .env("PATH", format!("{}:{}", program.display(), std::env::var("PATH").unwrap_or_default()))
         .envs([("SITE", site), ("HOME", site), ("TMPDIR", site), ("REPOSITORY", root())])
-        .envs([("OTHERS", others.url.clone()), ("JWT", issue_jwt(site))])
+        .envs([("WEBHOOK", webhook.url.clone()), ("JWT", issue_jwt(site))])
         .current_dir(site)
         .stdin(input)
         .stdout(keyboard)

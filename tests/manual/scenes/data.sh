@@ -1,7 +1,9 @@
 # shellcheck shell=bash
 # import.md, undo.md, feeds.md, migrate.md and back-to-etcd.md.
-# etcd.db is a snapshot of etcd 3.4.23 with one key.
+# etcd.db is a snapshot of etcd 3.4.23 with one key. Machine 11 has the role of a running etcd.
 
+alone 11
+quorate put app/followed 4
 alone 1
 quorate put app/replaced old
 echo 'TRIED=1' >.env

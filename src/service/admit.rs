@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::access::Authenticator;
 use super::context::Context;
-use super::{Caller, Credentials, OverloadReason, Permit, ProtectedMode, Sender, ServiceError, Untrusted};
+use super::{Caller, Credentials, Freshness, OverloadReason, Permit, ProtectedMode, Sender, ServiceError, Untrusted};
 use crate::clock::{self, Instant};
 use crate::rate_limit::{KeyedRateLimiter, client_network};
 use crate::state::{Level, Principal};
@@ -147,9 +147,9 @@ impl Admitter {
         caller.needs_no_account = kind == RequestKind::Monitoring && self.context.etcd.health_checks;
         caller.retries = false;
         let permit = self.admit(kind, caller, credentials, sender, deadline).await?;
-        if kind == RequestKind::Monitoring {
-            // These calls of etcd's API read the state.
-            self.context.node.await_level(deadline).await?;
+        // etcd's `Status` and `MemberList` can't say that a node does not serve, so they fail as a read does.
+        if kind != RequestKind::Probe && self.context.node.unavailable_reason().is_some() {
+            Box::pin(self.context.node.read(Freshness::default().options(deadline))).await?;
         }
         if self.context.etcd.shared_leases {
             caller.principal = std::mem::take(&mut caller.principal).sharing_leases(Level::ETCD_AUTH);

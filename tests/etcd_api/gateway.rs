@@ -160,3 +160,18 @@ async fn a_quiet_watch_stays_open_until_its_client_leaves() {
     drop(watch);
     eventually("the stream ends", async || has_streams(0).await).await;
 }
+
+#[apply(concurrent_test!)]
+async fn a_node_that_has_not_started_reports_no_status_and_no_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = quorate::server::MemberConfig::new("n1", dir.path(), "127.0.0.1:0", "127.0.0.1:0");
+    let server = quorate::server::Server::bind(config).await.unwrap();
+    quorate::internals::tls::install();
+    let http = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
+    for method in ["maintenance/status", "cluster/member/list"] {
+        let response =
+            http.post(format!("http://{}/v3/{method}", server.client_addr())).body("{}").send().await.unwrap();
+        assert_eq!(response.status(), 503, "{method}: {:?}", response.text().await);
+    }
+    server.stop().await;
+}
